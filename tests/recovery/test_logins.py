@@ -4,6 +4,7 @@ import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import psycopg
 import pytest
@@ -21,7 +22,7 @@ from postseal.database.pool import Database, Part
 from postseal.errors import AdminError
 from postseal.recovery import move
 from postseal.recovery.backup import back_up, restore
-from postseal.recovery.cells import number_cell, open_cell
+from postseal.recovery.cells import Cell, number_cell, open_cell
 from postseal.recovery.move import delete_tenant
 from postseal.registry.tenants import LoginName, NewLogin, allow_login, disallow_login
 from postseal.settings import Settings
@@ -136,6 +137,11 @@ def test_an_open_transaction_neither_delays_nor_outlasts_a_revocation(
             connection.execute(*new_intent().psycopg())
 
 
+async def allow(access: Access, login: str) -> None:
+    async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
+        await allow_login(local_operator(admin, "acme"), NewLogin(login=login, projects=["apollo"]))
+
+
 async def disallow(access: Access, login: str) -> None:
     async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
         await disallow_login(local_operator(admin, "acme"), LoginName(login=login))
@@ -175,14 +181,59 @@ async def test_a_move_waits_for_the_intent_of_a_disallowed_login(
 
 
 @pytest.mark.anyio
+async def test_a_move_and_a_deletion_wait_for_the_intent_of_a_role_that_now_serves_another_tenant(
+    access: Access, application: Application, target: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the role lost its permission without `login disallow`, so its transaction did not count."""
+    monkeypatch.setattr(move, "DRAIN_S", 0)
+    target.migrate()
+    await number_cell(target, 1)
+    new_tenant(access, "umbra")
+    renamed = replace(application, login=f"{application.login}-2")
+    with application.connect() as connection:
+        connection.execute(*new_intent().psycopg())
+        blocker = f"session {connection.info.backend_pid} "
+        execute(access, f'ALTER ROLE "{application.login}" RENAME TO "{renamed.login}"')
+        try:
+            renamed.allow(tenant="umbra")
+            create_namesake(application, access)
+            await allow(access, application.login)
+            with pytest.raises(AdminError, match=blocker):
+                await Cells(access, target, Settings()).move()
+            async with open_cell(access, "acme") as cell:
+                with pytest.raises(AdminError, match=blocker):
+                    await delete_tenant(cell, "os:ada", "contract ended")
+        finally:
+            execute(access, f'DROP ROLE "{renamed.login}"')
+
+
+@pytest.mark.anyio
+async def test_the_wait_for_a_transaction_continues_after_its_role_is_dropped(
+    access: Access, application: Application, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the transaction's description changed, so the transaction seemed to have ended."""
+    query = Cell.query
+
+    async def query_then_drop(cell: Cell, statement: Any, **parameters: Any) -> list[Any]:
+        rows = await query(cell, statement, **parameters)
+        create_namesake(application, access)
+        return rows
+
+    monkeypatch.setattr(move, "DRAIN_S", 0)
+    monkeypatch.setattr(Cell, "query", query_then_drop)
+    with application.connect() as connection:
+        connection.execute(*new_intent().psycopg())
+        async with open_cell(access, "acme") as cell:
+            assert f"session {connection.info.backend_pid} " in str(await move._drain(cell))
+
+
+@pytest.mark.anyio
 async def test_a_session_that_keeps_a_login_locked_is_named(access: Access, application: Application):
     """A login keeps the lock of `may_enqueue` if it terminates its session there and does not read the error."""
     with psycopg.connect(access.owner) as holder:
         holder.execute("SELECT FROM postseal.enqueue_logins FOR KEY SHARE")
         advice = f"session {holder.info.backend_pid} of {holder.info.user}.* pg_terminate_backend"
-        with pytest.raises(AdminError, match=advice):
-            await disallow(access, application.login)
-        async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
+        for change in (disallow, allow):
             with pytest.raises(AdminError, match=advice):
-                await allow_login(local_operator(admin, "acme"), NewLogin(login=application.login, projects=["apollo"]))
+                await change(access, application.login)
     await disallow(access, application.login)

@@ -43,7 +43,7 @@ from postseal.registry.authentication import TokenVerifier
 from postseal.registry.enrolment import recover_credential
 from postseal.registry.feed import FeedKey
 from postseal.registry.streams import NewFloor, raise_floor
-from postseal.registry.tenants import LoginName, NewProject, create_project, disallow_login
+from postseal.registry.tenants import NewProject, create_project
 from postseal.service.compose import running_service
 from postseal.service.worker import composed_worker
 from postseal.wire import ed25519
@@ -445,16 +445,14 @@ async def test_a_move_waits_only_for_prepared_transactions_that_may_have_its_row
             new_tenant(server.access, tenant)
             execute(server.access, "INSERT INTO enqueue_logins VALUES (%s, %s, '{apollo}', %s)", *[tenant] * 3)
         async with open_cell(server.access, "acme") as source:
-            prepare("umbra", write)
+            prepare("umbra", "SELECT FROM postseal.intents")
             prepare("acme", "CREATE TABLE public.orders ()")
             assert await move._drain(source) is None
             prepare("acme", write)
             assert re.search(r"prepared transaction .* of acme", str(await move._drain(source)))
             # The login now serves only the other tenant, but its transaction may still have an intent of this one.
-            execute(server.access, "INSERT INTO enqueue_logins VALUES ('acme', 'umbra', '{apollo}', 'acme')")
-            async with Database(server.access.of(Part.ADMIN), prepare=False, size=1) as admin:
-                await disallow_login(local_operator(admin, "acme"), LoginName(login="acme"))
-            assert "prepared transaction" in str(await move._drain(source))
+            execute(server.access, "UPDATE enqueue_logins SET tenant = 'umbra'")
+            assert re.search(r"prepared transaction .* of acme", str(await move._drain(source)))
 
 
 async def test_a_refusal_that_the_target_audited_earlier_does_not_block_a_move(cells: Cells, healthy: Healthy) -> None:

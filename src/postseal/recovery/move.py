@@ -518,29 +518,28 @@ async def _check_credentials(source: Cell, target: Cell) -> None:
         )
 
 
-# A login that was disallowed can still commit its earlier intents. Its role may since have been renamed, dropped or
-# given to another tenant. So once the tenant has disallowed a login, every transaction that wrote intents counts.
-_HAS_DISALLOWED: LiteralString = """
-EXISTS (SELECT FROM audit_events WHERE tenant = %(tenant)s AND action = 'login.disallow' AND outcome = 'done')
-"""
-# The open transactions of the service and of applications, except logins that serve only other tenants. An application
-# with an old snapshot does not see the fence, so it counts even if it has not written yet.
+# An open transaction counts in two cases:
+# * It has written to `intents`. Its role does not show for which tenant, because the role may since have been
+#   disallowed, renamed or dropped.
+# * It belongs to the service, or to an application that does not serve only other tenants. An old snapshot does not
+#   show the fence, so the transaction counts even if it has not written yet.
 OPEN_TRANSACTIONS: LiteralString = """
-WITH neighbours AS (SELECT login FROM enqueue_logins GROUP BY login HAVING bool_and(tenant <> %(tenant)s))
 SELECT l.virtualxid, format('session %%s of %%s', pid, pg_get_userbyid(a.usesysid))
 FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = current_database()
   AND NOT pg_has_role(a.usesysid, current_user, 'MEMBER')
-  AND CASE WHEN pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
-      THEN {has_disallowed} OR (a.usename IN (TABLE neighbours)) IS NOT TRUE
-      ELSE a.usename NOT IN (TABLE neighbours) AND EXISTS (
-          SELECT FROM pg_roles r
-          WHERE starts_with(r.rolname, %(prefix)s || '_') AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
+  AND (
+      pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
+      OR (
+          EXISTS (
+              SELECT FROM pg_roles r
+              WHERE starts_with(r.rolname, %(prefix)s || '_') AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
+          )
+          AND a.usename NOT IN (SELECT login FROM enqueue_logins GROUP BY login HAVING bool_and(tenant <> %(tenant)s))
       )
-  END
-""".replace("{has_disallowed}", _HAS_DISALLOWED)
-# A prepared transaction can write nothing more, so it counts only if it has written to our schema. Its owner is the
-# role that was current at PREPARE. So another tenant's login counts too, if a login of this tenant can SET ROLE to it.
+  )
+"""
+# A prepared transaction can write nothing more, so it counts only if it has written to our schema.
 PREPARED_TRANSACTIONS: LiteralString = """
 WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted)
 SELECT p.transaction::text, format('the prepared transaction %%L of %%s', p.gid, p.owner)
@@ -548,25 +547,22 @@ FROM pg_prepared_xacts p
 JOIN locks own ON own.transactionid = p.transaction
 JOIN locks l ON l.virtualtransaction = own.virtualtransaction AND l.mode <> 'AccessShareLock'
 JOIN pg_class c ON c.oid = l.relation AND c.relnamespace = 'postseal'::regnamespace
-WHERE p.database = current_database() AND (
-    {has_disallowed}
-    OR NOT EXISTS (SELECT FROM enqueue_logins WHERE login = p.owner)
-    OR EXISTS (
-        SELECT FROM enqueue_logins JOIN pg_roles r ON r.rolname = login
-        WHERE tenant = %(tenant)s AND pg_has_role(r.oid, p.owner, 'MEMBER')
-    )
-)
-""".replace("{has_disallowed}", _HAS_DISALLOWED)
+WHERE p.database = current_database()
+"""
 
 
 async def _drain(source: Cell) -> str | None:
     """Wait for the open transactions, as CREATE INDEX CONCURRENTLY does. Describes one that outlasts DRAIN_S."""
     give_up_s = time.monotonic() + DRAIN_S
     for query in (OPEN_TRANSACTIONS, PREPARED_TRANSACTIONS):
-        older = set(await source.query(query, prefix=source.prefix))
-        while older := older.intersection(await source.query(query, prefix=source.prefix)):
+        older = {transaction for transaction, _ in await source.query(query, prefix=source.prefix)}
+        while blockers := [
+            description
+            for transaction, description in await source.query(query, prefix=source.prefix)
+            if transaction in older
+        ]:
             if time.monotonic() > give_up_s:
-                return min(older)[1]
+                return min(blockers)
             await asyncio.sleep(DRAIN_POLL_S)
     return None
 
