@@ -326,7 +326,7 @@ WHERE c.contype = 'f' AND t.oid <> r.oid AND c.connamespace = 'postseal'::regnam
 """
 
 # COPY would fail on a role that this cluster lacks, and would accept the number of a dropped role. So the column is
-# loaded as text, and such logins become void.
+# loaded as text, and such logins become void. The text is parsed, because PostgreSQL's versions quote different names.
 UNBIND_LOGINS: LiteralString = "ALTER TABLE enqueue_logins ALTER role TYPE text"
 BIND_LOGINS: LiteralString = """
 ALTER TABLE enqueue_logins ALTER role TYPE regrole

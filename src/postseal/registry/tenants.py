@@ -162,6 +162,7 @@ INSERT_LOGIN: LiteralString = """
 INSERT INTO enqueue_logins (login, tenant, projects, role)
 VALUES (%(login)s, %(tenant)s, %(projects)s, to_regrole(quote_ident(%(login)s))) ON CONFLICT DO NOTHING
 """
+# The result can name other tenants' logins, so only operations without an HTTP path may show it.
 LOCK_HOLDERS: LiteralString = """
 SELECT DISTINCT format('session %s of %s', l.pid, pg_get_userbyid(a.usesysid))
 FROM pg_locks l JOIN pg_stat_get_activity(NULL) a USING (pid) JOIN pg_database d ON d.oid = l.database
@@ -176,10 +177,11 @@ async def _delete_login(operator: Operator, request: LoginName) -> int:
     A login keeps the lock of `may_enqueue` if it terminates its session in that function and does not read the error.
     """
     try:
-        async with operator.connection.transaction():
+        async with operator.connection.transaction():  # A savepoint, so that a query can follow the error.
             return await operator.execute(DELETE_LOGIN, request)
     except (LockNotAvailable, QueryCanceled):
-        if not (holders := ", ".join([name async for (name,) in await operator.connection.execute(LOCK_HOLDERS)])):
+        holders = ", ".join([name async for (name,) in await operator.connection.execute(LOCK_HOLDERS)])
+        if not holders:
             raise
         raise AdminError(
             Reason.CONFLICT,
