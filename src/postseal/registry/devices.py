@@ -240,8 +240,8 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     if request.adds_key:
         operator.warnings.add(
             "the old keys and credentials stay valid, unless the projects change. To replace the hardware, first run"
-            " `postseal key revoke` and `postseal credential revoke`, or the old unit can take commands and block"
-            " the new one"
+            " `postseal key revoke` and `postseal credential revoke`. Otherwise the old unit can take commands and"
+            " block the new one"
         )
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 
