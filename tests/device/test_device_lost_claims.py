@@ -588,7 +588,7 @@ def test_a_proxy_that_repeats_every_request_causes_no_rapid_polling(plane: Plane
     with listening(between(plane.url, repeat)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         assert device.receive(print, wait_s=1).claimed == 0
-    assert len(sent) <= 4  # The long poll, its recovery, and two tries of a claim that does not wait.
+    assert len(sent) <= 4  # The long poll and a claim that does not wait, each with its recovery.
     assert device._workers.receiver._claims.max_wait_s == claims.MAX_WAIT_S
 
 

@@ -338,6 +338,27 @@ def test_replayed_claim_is_refused(puller: Puller) -> None:
     assert [puller.publisher.site.ask(settled).document["items"][0]["fenced"] for _ in range(2)] == [False, True]
 
 
+def test_delayed_replays_are_limited_and_end_with_their_connection_or_the_service(
+    access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pull, "REPEAT_DELAY_S", 3_600.0)
+    queues, delay = list[PullQueue](), PullQueue.delay_repeat
+    monkeypatch.setattr(PullQueue, "delay_repeat", lambda self, *rest: queues.append(self) or delay(self, *rest))
+    with ExitStack() as clients:
+        with signing_site(access, folder) as site:
+            recorded = new_puller(new_publisher(site, folder)).request(CLAIM, {})
+            assert site.ask(recorded).status == 200
+            staying = clients.enter_context(site.client())
+            staying.send(recorded)
+            with ExitStack() as leaving:
+                for _ in range(pull.MAX_WAITING_PER_DEVICE - 1):
+                    leaving.enter_context(site.client()).send(recorded)
+                until(lambda: bool(queues) and queues[0].waiting == pull.MAX_WAITING_PER_DEVICE)
+                assert site.ask(recorded).reason == "claim_repeated"
+            until(lambda: queues[0].waiting == 1)
+        assert staying.answer().reason == "claim_repeated"
+
+
 def test_repeated_claim_gets_only_the_running_leases_of_its_token(puller: Puller) -> None:
     puller.enqueue()
     token = str(uuid4())

@@ -35,9 +35,8 @@ CLEANUP_S = 1.0
 MAX_LEASED_BYTES = queue.CLAIM_BYTES["pull"] + MAX_PAYLOAD_BYTES  # The last delivery of a claim may exceed its limit.
 MAX_WAIT_S = 60.0
 MAX_WAITING_PER_DEVICE = 4
-REPEAT_DELAY_S = 0.5
-REPEAT_WAIT_S = 3.0
-"""The part of a claim's wait that also delays the refusal of its repeat. A device's timeout must cover both."""
+REPEAT_DELAY_S = 0.5  # The refusal of a claim's second copy waits this long, in addition to the claim's own wait.
+MAX_REPEAT_WAIT_S = 3.0  # Limits that own wait, because a device's timeout must cover the sum.
 CACHE_TTL_S = 5.0
 CACHE_ENTRIES = 10_000
 
@@ -189,7 +188,7 @@ class PullQueue:
     """Serves claims and settlements for authenticated devices. Every coroutine can raise Unavailable.
 
     At most `max_waiting` claims wait at once, half of that per tenant, and MAX_WAITING_PER_DEVICE per device. Further
-    claims return immediately.
+    claims return immediately. Delayed repeats share the first two limits, and have their own limit per device.
     """
 
     def __init__(
@@ -235,7 +234,7 @@ class PullQueue:
         """
         with self._waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}/repeats") as waiter:
             if waiter.may_wait:
-                await waiter.wait(min(wait_s, REPEAT_WAIT_S) + REPEAT_DELAY_S)
+                await waiter.wait(min(wait_s, MAX_REPEAT_WAIT_S) + REPEAT_DELAY_S)
 
     async def find_destinations(self, caller: VerifiedIdentity) -> PullDestinations:
         """Return the device's destinations. The result can be CACHE_TTL_S old."""
