@@ -541,7 +541,7 @@ def test_the_end_of_an_outage_also_ends_its_failures_of_the_upkeep(plane: Plane,
     assert problems(device) == {}
 
 
-@pytest.mark.parametrize("subject", ["commands of apollo", "settling in apollo", "receiving"])
+@pytest.mark.parametrize("subject", ["commands of apollo", "settling in apollo", "receiving", "prompt delivery"])
 def test_an_old_failure_to_receive_leaves_the_status_of_a_device_that_only_sends(
     home: Path, opened: Opened, subject: str
 ):

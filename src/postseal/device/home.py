@@ -636,7 +636,7 @@ class Conditions:
             raise
         if not stop.is_set():
             self.clear(subject)
-            others = ["sending", "receiving", "claiming", "prompt delivery"]
+            others = ["sending", "receiving", "claiming"]
             with suppress(OSError):
                 others += [file.name.removeprefix("condition.") for file in self._folder.glob("condition.settling*")]
             for other in others:

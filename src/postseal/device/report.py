@@ -41,6 +41,7 @@ REPORT_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an
 SMALL_REPORT_BYTES: Final = 16_384  # Some proxies refuse a larger body.
 SYNC_PAUSE_S: Final = 26 * 3_600.0  # A timer may sync only once a day. Older events count as stalled.
 RECEIVE_PAUSE_S: Final = 900.0  # A timer may run the receiver. The service's alert allows the same time.
+CLAIM_SUBJECTS: Final = ("command", "failed command", "prompt delivery", "settling", "receiving")  # Prefixes.
 
 
 class Reporter:
@@ -109,8 +110,7 @@ class Reporter:
         if not receipt.has_overdue_commands:
             home.conditions.clear("receiver")
             for each in home.conditions.current():  # Without a receiver, no claim would ever clear these.
-                is_about_claims = each.subject.startswith(("command", "failed command", "settling", "receiving"))
-                if is_about_claims and each.code not in KEY_CODES and not self._has_receiver():
+                if each.subject.startswith(CLAIM_SUBJECTS) and each.code not in KEY_CODES and not self._has_receiver():
                     home.conditions.expire(each.subject, ABANDONED_S)
             if any(home.root.glob("handling.*")) and not self._has_receiver():
                 expire_markers(home, ABANDONED_S)
