@@ -16,6 +16,7 @@ from postseal.cli import own_device
 from postseal.device import Device, HomeUnusable, enrolment
 from postseal.device.home import Home
 from postseal.device.identity import KEYRING_SERVICE
+from postseal.device.repair import list_losses
 from postseal.device.store import Store
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
@@ -134,6 +135,30 @@ def test_an_init_without_the_option_works_after_ctrl_c_at_the_keyrings_prompt(
         init(plane, home, code, uses_keyring=True)
     init(plane, home, code, uses_keyring=False)
     assert (home.keyring.exists(), Device.inspect(home.root).conditions) == (False, [])
+
+
+def test_an_init_without_the_option_works_after_the_library_was_missing(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    home, code = Home(tmp_path / "home"), plane.invite("sensor")
+    with pytest.raises(enrolment.CodeRefused):  # This attempt leaves a database.
+        init(plane, home, plane.invite("another"), uses_keyring=False)
+    monkeypatch.setitem(sys.modules, "keyring", None)
+    with pytest.raises(HomeUnusable, match="pip install"):
+        init(plane, home, code, uses_keyring=True)
+    init(plane, home, code, uses_keyring=False)
+    assert (home.keyring.exists(), Device.inspect(home.root).conditions) == (False, [])
+
+
+def test_a_boot_script_repairs_the_outbox_while_the_keyring_is_locked(plane: Plane, kept_home: Path):
+    with Device(kept_home) as device:
+        device.send("acme.large", {"text": "x" * 20_000})  # A repair checks the signatures of large events.
+    with Home(kept_home).database.open("r+b") as database:
+        database.write(bytes(16))
+    keyring.set_keyring(NoKeyring())
+    init(plane, Home(kept_home), f"{FLEET_CODE_PREFIX}code", uses_keyring=True)
+    status = Device.inspect(kept_home)
+    assert (status.streams[0].pending, list_losses(Home(kept_home).database)) == (1, [])
 
 
 @pytest.mark.usefixtures("ring")
