@@ -1,9 +1,13 @@
 """Commands behind a gateway that duplicates requests, keeps abandoned long polls open, or limits the rate."""
 
+import signal
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from select import select
 from urllib.parse import urlsplit
 
@@ -12,7 +16,7 @@ from hostile import answer, between, forward, listening, read_request
 from plane import Opened, Plane, set_url
 
 from postseal.delivery import pull
-from postseal.device import Device, background, claims, http, receive
+from postseal.device import Device, Unreachable, background, claims, http, receive
 from postseal.device.system import uptime_s
 from until import until
 
@@ -30,7 +34,7 @@ def connect(plane: Plane) -> socket.socket:
     return socket.create_connection(("127.0.0.1", urlsplit(plane.url).port))
 
 
-def read_number(plane: Plane) -> list[object]:
+def read_number(plane: Plane) -> list[tuple[int]]:
     return plane.query("SELECT number FROM claim_numbers WHERE tenant = %s")
 
 
@@ -135,6 +139,22 @@ def test_an_interrupted_call_supersedes_its_long_poll(plane: Plane, device: Devi
     assert read_number(plane) == [(numbers[0] + 1,)]
 
 
+def test_a_terminated_command_supersedes_its_long_poll(plane: Plane, home: Path):
+    """Regression: the signal's handler ended the process at once."""
+    code = f"""
+from postseal.cli import own_device
+from postseal.device import claims
+claims.STOP_WAIT_S = own_device.EXIT_WAIT_S = 600.0
+own_device.run(["receive", "--wait", "30", "--home", {str(home)!r}])
+"""
+    earlier = read_number(plane)
+    with subprocess.Popen([sys.executable, "-c", code]) as running:
+        until(lambda: read_number(plane) != earlier)
+        [[number]] = read_number(plane)
+        running.terminate()
+    assert (running.returncode, read_number(plane)) == (128 + signal.SIGTERM, [(number + 1,)])
+
+
 @pytest.mark.parametrize("path", [b"/claim", b"/settle"])
 def test_a_rate_limit_that_delays_commands_is_reported_until_it_ends(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, path: bytes
@@ -154,6 +174,15 @@ def test_a_rate_limit_that_delays_commands_is_reported_until_it_ends(
         monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 100)
         device.receive(print)
     assert device.status().conditions == []
+
+
+def test_an_outage_is_not_reported_as_a_rate_limit(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a second condition advised raising the gateway's limits until the outage ended."""
+    monkeypatch.setattr(http, "NOTABLE_DELAY_S", 0.0)
+    device.receive(print)
+    with gateway(plane, device, lambda _: answer("503 X", b"<html>")), pytest.raises(Unreachable):
+        device.receive(print)
+    assert [each.subject for each in device.status().conditions] == ["receiving"]
 
 
 def test_short_polls_after_a_throttled_request_are_reported(plane: Plane, device: Device):

@@ -263,7 +263,7 @@ def _is_interactive() -> bool:
 
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
     """Return whether this is a boot script's repeat: a fleet code for an enrolled home, without --restored."""
-    keys = KeyStore(home)  # After --keyring has taken effect, this would fail without the library.
+    keys = KeyStore(home)  # Open it before --keyring takes effect, so that a missing library cannot stop the undo.
     old = _find_identity(home, keys)
     target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
     is_fleet_code = code.startswith(FLEET_CODE_PREFIX)
@@ -406,6 +406,8 @@ class _Receiver(Device):
             for subject, condition in self._home.conditions.logged.copy().items():
                 if subject.startswith(("receiving", *RECEIVE_SUBJECTS)):
                     say(str(condition).replace(RETRIES, NEXT_RUN_RETRIES))
+            if not _programs:
+                self._workers.receiver.end_long_poll()
 
         with suppress(DeviceError):  # The interrupted code may hold a lock that the report needs.
             start_timer(0, report).join(EXIT_WAIT_S)

@@ -92,7 +92,7 @@ class _SentClaim:
     request: dict[str, Any]  # Its number, token and limit.
     sent_s: float
     give_up_s: float = math.inf  # One lease after the first renewal that failed outside an outage.
-    is_duplicated: bool = False  # The service saw it twice, and responded. No command is known to have been dropped.
+    is_duplicated: bool = False  # The service refused a second copy. That is no sign of a fault of the link.
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,15 +170,16 @@ class Claims:
     def end_long_poll(self) -> None:
         """Try to supersede an abandoned long poll. A gateway may keep it open, and nobody would recover its leases."""
 
-        def post() -> None:
+        def claim_nothing(http: HttpClient, number: int) -> None:
             with suppress(DeviceError, IdentityChanged):
-                http.post(CLAIM_PATH, {"number": self._number, "only": []})
+                http.post(CLAIM_PATH, {"number": number, "only": []})
 
-        if self._is_poll_open:
-            self._number, self._is_poll_open = self._number + 1, False
-            with suppress(Unreachable), closing(HttpClient(self._http.session)) as http:
-                http.may_repeat = False
-                start_timer(0, post).join(STOP_WAIT_S)  # No timeout can end a hanging DNS lookup.
+        if not self._is_poll_open:
+            return
+        self._number, self._is_poll_open = self._number + 1, False
+        with suppress(Unreachable), closing(HttpClient(self._http.session)) as http:
+            http.may_repeat = False
+            start_timer(0, claim_nothing, http, self._number).join(STOP_WAIT_S)  # No timeout ends a hanging DNS lookup.
 
     def download_elsewhere(self) -> None:
         """Treat the latest claim as lost, and leave the address, whose gateway may have damaged the commands."""

@@ -47,7 +47,7 @@ SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any oth
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
-NOTABLE_DELAY_S: Final = 2.0  # A request that is still refused this long after its first refusal calls `on_delay`.
+NOTABLE_DELAY_S: Final = 2.0  # A request calls `on_delay` if it gets through after this long of repeats.
 LIMIT_WAIT_S: Final = 12.0  # Outlasts a limit of 6 requests a minute. See `Session.grant_wait_for_limit`.
 NO_WAITS_S: Final = 120.0  # After a wait fails, no request waits for this long, so a filter causes few delays.
 LIMIT_STATUSES: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
@@ -253,7 +253,7 @@ class HttpClient:
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.flow = ""  # Separates the timeouts of POST requests with the same path.
         self.on_activity: Callable[[], object] = lambda: None  # Called for each part of a response, and each timeout.
-        self.on_delay: Callable[[Unreachable], object] = lambda _: None  # Called while a request waits for a limit.
+        self.on_delay: Callable[[Unreachable], object] = lambda _: None  # Gets the last refusal of a delayed request.
         self.may_skip_pause = False  # Whether the next request ignores `Refusals`.
         self.session, self.connection = session, Connection(group=session)
         self.failover = Failover(self.connection, session.last_response, self.blames_address)
@@ -374,7 +374,7 @@ class HttpClient:
         # Without a sign of a limit, a filter is more likely, and the sender must split the batch at once.
         may_be_hidden = path != BATCH_PATH or self.session.has_hidden_limit
         headers, backoff, failures, lost = {"User-Agent": self.user_agent, **headers}, Backoff(), 0, None
-        refused_s = math.inf
+        refused_s, late_refusal = math.inf, None
         with self._lock:
             self.connection.aborted = aborted = threading.Event()
             try:
@@ -390,12 +390,13 @@ class HttpClient:
                         if not is_allowed or aborted.wait(backoff.pause_s(None)):
                             # The caller must learn that an earlier try may have arrived.
                             raise (lost if lost and not isinstance(error, RequestLost) else error) from None
-                        if failures > 1 and time.monotonic() >= refused_s + NOTABLE_DELAY_S:
-                            self.on_delay(error)
+                        late_refusal = error if time.monotonic() >= refused_s + NOTABLE_DELAY_S else None
                         lost = lost if _may_be_limit(error) else error
             finally:
                 self._is_long_poll = False
         self.session.has_hidden_limit |= lost is not None
+        if late_refusal:  # Only the response shows that the refusals were not an outage.
+            self.on_delay(late_refusal)
         return response
 
     def _allow_repeat(self, error: Unreachable, failures: int, *, was_answered: bool) -> bool:

@@ -165,7 +165,7 @@ class Receiver:
         self._checked_projects, self._check_left_s = set[str](), CHECK_WAIT_S
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
-        self._delayed_s = -math.inf  # When a gateway last delayed commands.
+        self._delay_shown_until_s = -math.inf
         self._settlements = Settlements(self._claims, http)
         self._call, self._watcher = _Call(), Watcher(home)
         self.show_progress = home.show_receiving
@@ -245,20 +245,25 @@ class Receiver:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
 
-    def report_delay(self, error: Unreachable | None = None) -> None:
-        """Report a request that waits for a rate limit, or else short polls. Neither makes a call fail."""
-        self._delayed_s = uptime_s()
-        if "receiving" not in self._conditions.logged:
-            cause = f"requests must be repeated: {error.problem}" if error else "long polls are off after a rate limit"
-            self._conditions.report("prompt delivery", "commands_delayed", f"commands are late: {cause}", DELAY_ADVICE)
+    def report_delay(self, refusal: Unreachable) -> None:
+        """Report a request that got through only after repeats. No call fails, so nothing else would show it."""
+        self._delay_shown_until_s = uptime_s() + DELAY_SHOWN_S
+        text = f"commands are late: requests must be repeated: {refusal.problem}"
+        self._conditions.report("prompt delivery", "commands_delayed", text, DELAY_ADVICE)
 
     def _update_delay(self) -> None:
-        """After a claim has worked, report short polls, or clear a delay that is old or was part of an outage."""
+        """After a claim has worked, report short polls or clear the condition. A recent `report_delay` stays."""
+        if uptime_s() < self._delay_shown_until_s:
+            return
         if self._call.has_threads and uptime_s() < self._claims.short_polls_until_s:
-            if "prompt delivery" not in self._conditions.logged:
-                self.report_delay()
-        elif uptime_s() > self._delayed_s + DELAY_SHOWN_S or "receiving" in self._conditions.logged:
+            text = "commands are late: long polls are off after a rate limit"
+            self._conditions.report("prompt delivery", "commands_delayed", text, DELAY_ADVICE)
+        else:
             self._conditions.clear("prompt delivery")
+
+    def end_long_poll(self) -> None:
+        """Try to supersede the current long poll, because the process exits without ending the call."""
+        self._claims.end_long_poll()
 
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.
@@ -312,7 +317,7 @@ class Receiver:
         self._keys.resume(identity := read_identity(self._store))
         with self._call.lock:
             self._results.resume(identity)
-        repeats = 0  # Claims in a row that the service saw twice. One may only have had another process's number.
+        repeats = 0  # Claims in a row that the service refused as repeats, and that leased nothing.
         for count in range(MAX_CLAIMS):
             if self._claims.stop.is_set():
                 return
@@ -323,7 +328,7 @@ class Receiver:
             if self._recover_claim():
                 repeats = 0
                 continue
-            if repeats > 1:  # A proxy repeats every claim, and the first copies found nothing.
+            if repeats > 1:  # A proxy repeats every claim. A single refusal may be due to another process's number.
                 return
             address = self._http.session.last_response.address
             try:
