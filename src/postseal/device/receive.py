@@ -35,7 +35,7 @@ from postseal.device.connection import TimedOut
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import CANCEL_ADVICE, Attempt, Watcher, end_overdue_orphan
-from postseal.device.home import Condition, FileLock, Home, IdentityChanged
+from postseal.device.home import Condition, Conditions, FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import log
@@ -147,6 +147,33 @@ def full_of_results_condition(projects: set[str]) -> Condition:
     return Condition("commands", OutboxFull.code, text, "Let the device upload the results, or free some space.")
 
 
+class _Delay:
+    """The condition `commands_delayed`. No call fails in these cases, so nothing else would show them.
+
+    The receiver's connection refers to this object. A reference to the receiver would keep a dropped Device open.
+    """
+
+    def __init__(self, conditions: Conditions) -> None:
+        self._conditions, self._shown_until_s = conditions, -math.inf
+
+    def on_repeated(self, refusal: Unreachable) -> None:
+        """Report a request that got through only after repeats."""
+        self._shown_until_s = uptime_s() + DELAY_SHOWN_S
+        self._report(f"requests must be repeated: {refusal.problem}")
+
+    def on_claim(self, *, has_short_polls: bool) -> None:
+        """After a claim has worked, report short polls or clear the condition. A recent repeat stays in the status."""
+        if uptime_s() < self._shown_until_s:
+            return
+        if has_short_polls:
+            self._report("long polls are off after a rate limit")
+        else:
+            self._conditions.clear("prompt delivery")
+
+    def _report(self, cause: str) -> None:
+        self._conditions.report("prompt delivery", "commands_delayed", f"commands are late: {cause}", DELAY_ADVICE)
+
+
 class Receiver:
     """Receives the commands of one device."""
 
@@ -165,7 +192,7 @@ class Receiver:
         self._checked_projects, self._check_left_s = set[str](), CHECK_WAIT_S
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
-        self._delay_shown_until_s = -math.inf
+        self.delay = _Delay(home.conditions)
         self._settlements = Settlements(self._claims, http)
         self._call, self._watcher = _Call(), Watcher(home)
         self.show_progress = home.show_receiving
@@ -244,22 +271,6 @@ class Receiver:
         if "receiving" not in self._conditions.logged:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
-
-    def report_delay(self, refusal: Unreachable) -> None:
-        """Report a request that got through only after repeats. No call fails, so nothing else would show it."""
-        self._delay_shown_until_s = uptime_s() + DELAY_SHOWN_S
-        text = f"commands are late: requests must be repeated: {refusal.problem}"
-        self._conditions.report("prompt delivery", "commands_delayed", text, DELAY_ADVICE)
-
-    def _update_delay(self) -> None:
-        """After a claim has worked, report short polls or clear the condition. A recent `report_delay` stays."""
-        if uptime_s() < self._delay_shown_until_s:
-            return
-        if self._call.has_threads and uptime_s() < self._claims.short_polls_until_s:
-            text = "commands are late: long polls are off after a rate limit"
-            self._conditions.report("prompt delivery", "commands_delayed", text, DELAY_ADVICE)
-        else:
-            self._conditions.clear("prompt delivery")
 
     def end_long_poll(self) -> None:
         """Try to supersede the current long poll, because the process exits without ending the call."""
@@ -474,7 +485,7 @@ class Receiver:
         if call.handler is not None:
             self._conditions.clear("receiver")
             self._conditions.expire("claiming", claim.lease_s)  # Until then, an abandoned lease may hide a command.
-            self._update_delay()
+            self.delay.on_claim(has_short_polls=call.has_threads and uptime_s() < self._claims.short_polls_until_s)
         if not claim.items:
             self._forget_ended_commands(skipped | set(claim.disabled))
         return claim
