@@ -553,7 +553,8 @@ def test_the_login_of_a_dropped_role_is_void_until_it_is_allowed_again(outbound:
 def test_a_command_for_a_moved_tenant_says_where_to_run_it(outbound: Cli, access: Access) -> None:
     with as_owner(access) as owner:
         owner.execute("INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 1)")
-    assert "run the command in the cell where" in outbound("login", "disallow", "acme", "billing").why
+    why = outbound("login", "disallow", "acme", "billing").why
+    assert "run the command in the tenant's new cell" in why
 
 
 def test_logins_are_allowed_listed_and_disallowed(outbound: Cli, access: Access, application_login: str) -> None:
