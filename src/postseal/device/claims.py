@@ -168,7 +168,7 @@ class Claims:
         return claim
 
     def end_long_poll(self) -> None:
-        """Try to supersede an abandoned long poll. A gateway may keep it open, and nobody would recover its leases."""
+        """Try to supersede an abandoned long poll. A gateway may keep it open, and its leases would then be lost."""
 
         def claim_nothing(http: HttpClient, number: int) -> None:
             with suppress(DeviceError, IdentityChanged):
