@@ -38,6 +38,16 @@ def read_number(plane: Plane) -> list[tuple[int]]:
     return plane.query("SELECT number FROM claim_numbers WHERE tenant = %s")
 
 
+def stop_long_poll(plane: Plane, code: str, stop_signal: int) -> tuple[int, int]:
+    """Signal a program during its first claim. Return its exit code, and how far it then raised the claim number."""
+    earlier = read_number(plane)
+    with subprocess.Popen([sys.executable, "-c", code]) as running:
+        until(lambda: read_number(plane) != earlier)
+        [[number]] = read_number(plane)
+        running.send_signal(stop_signal)
+    return running.returncode, read_number(plane)[0][0] - number
+
+
 def read_attempts(plane: Plane) -> list[int]:
     return [attempt for [attempt] in plane.query("SELECT attempt FROM settlements WHERE tenant = %s")]
 
@@ -139,20 +149,31 @@ def test_an_interrupted_call_supersedes_its_long_poll(plane: Plane, device: Devi
     assert read_number(plane) == [(numbers[0] + 1,)]
 
 
-def test_a_terminated_command_supersedes_its_long_poll(plane: Plane, home: Path):
+@pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
+def test_a_terminated_command_supersedes_its_long_poll(plane: Plane, home: Path, stop_signal: int):
     """Regression: the signal's handler ended the process at once."""
     code = f"""
+import signal
 from postseal.cli import own_device
 from postseal.device import claims
 claims.STOP_WAIT_S = own_device.EXIT_WAIT_S = 600.0
-own_device.run(["receive", "--wait", "30", "--home", {str(home)!r}])
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits SIG_IGN.
+own_device.run(["receive", "--exec", "true", "--wait", "30", "--home", {str(home)!r}])
 """
-    earlier = read_number(plane)
-    with subprocess.Popen([sys.executable, "-c", code]) as running:
-        until(lambda: read_number(plane) != earlier)
-        [[number]] = read_number(plane)
-        running.terminate()
-    assert (running.returncode, read_number(plane)) == (128 + signal.SIGTERM, [(number + 1,)])
+    assert stop_long_poll(plane, code, stop_signal) == (128 + stop_signal, 1)
+
+
+def test_an_application_that_exits_on_sigterm_supersedes_its_long_poll(plane: Plane, home: Path):
+    code = f"""
+import signal, sys, time
+from postseal.device import Device, background, claims
+claims.STOP_WAIT_S = background.SHUTDOWN_GRACE_S = 600.0
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+with Device({str(home)!r}) as device, device.connected(print):
+    while True:
+        time.sleep(0.05)
+"""
+    assert stop_long_poll(plane, code, signal.SIGTERM) == (0, 1)
 
 
 @pytest.mark.parametrize("path", [b"/claim", b"/settle"])

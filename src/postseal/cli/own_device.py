@@ -446,7 +446,8 @@ def _receive(args: Namespace) -> None:
             with device.connection as connection:
                 if args.exec and signal.getsignal(signal.SIGINT) == signal.default_int_handler:
                     # KeyboardInterrupt would wait for the programs, because they run in other threads.
-                    connection.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, _exit_now))
+                    previous = signal.signal(signal.SIGINT, device.on_terminated)
+                    connection.callback(signal.signal, signal.SIGINT, previous)
                 deferred = _receive_waiting(device, handler, args.wait)
         except Unreachable:
             _report_pending_results(device, home)
