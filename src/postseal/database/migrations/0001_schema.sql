@@ -86,7 +86,8 @@ GRANT SELECT ON fences TO {prefix}_admin, {prefix}_delivery, {prefix}_ingest, {p
 CREATE FUNCTION require_active(wanted_tenant text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
     IF EXISTS (SELECT FROM postseal.fences WHERE tenant = wanted_tenant) THEN
-        RAISE object_in_use USING MESSAGE = 'the tenant is moving, has moved to another database, or was deleted';
+        RAISE object_in_use
+            USING MESSAGE = 'the tenant is moving, has moved to another cell, is being deleted, or was deleted';
     END IF;
     RETURN true;
 END $$;
