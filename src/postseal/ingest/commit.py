@@ -362,26 +362,6 @@ class CommitConnection:
             _log.error("notify_failed", **cause_of(error))
         return verdicts
 
-    async def _lock_decide_write(
-        self, connection: Connection, entries: Sequence[Entry]
-    ) -> tuple[Group, list[Verdict | None]]:
-        if not await may_write(connection):
-            raise Unavailable(NO_STANDBY)
-        with CommitWitness(connection) as witness:
-            async with first_round_trip(connection):
-                group = await open_group(
-                    connection, entries, default_retention_s=self._default_retention_s, skip_locked=self._skips_locked
-                )
-                if self._skips_locked:
-                    await self._stalled_feeds.skip(connection, group, entries)
-            verdicts = [decide_entry(group, entry, self._window) for entry in entries]  # This fills `group`.
-            uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.to_store}
-            due = {use: kept_s for use, kept_s in uses.items() if (self._key_uses.peek(use) or 0) < kept_s}
-            await commit_group(connection, witness, group, due)
-        for use, kept_s in due.items():
-            self._key_uses.put(use, kept_s)
-        return group, verdicts
-
     async def _roll_back(self, connection: Connection) -> None:
         """Keep the connection after a lock timeout, because another application may take the slot of a closed one.
 
@@ -411,30 +391,25 @@ class CommitConnection:
             cause["why"] = first_line(error)
         _log.warning("group_failed", entries=len(entries), **cause, advice=ADVICE.get(str(cause.get("sqlstate"))))
 
-
-def _explain(error: Exception) -> str:
-    """Say why a group failed. `/readyz` shows the text to anyone, so it names no host, role or row."""
-    if isinstance(error, NotConnected):  # A failed login has no SQLSTATE, so only English messages are recognised.
-        if re.search(SERVER_FULL, str(error)):
-            return "the database has no free connection slot: raise its connection limit, or close other sessions"
-        return CANNOT_CONNECT
-    if isinstance(error, psycopg.Error) and error.sqlstate:
-        return f"the commit was not confirmed: {describe_error(error)}"
-    if isinstance(error, Unavailable):
-        return str(error)
-    return "the commit was not confirmed: see `group_failed` in the log"
-
-
-def _is_bug(error: Exception) -> bool:
-    """Whether this is a data exception, a constraint violation or an unexpected error in our own code."""
-    if isinstance(error, psycopg.Error):
-        return (error.sqlstate or "")[:2] in {"22", "23"}
-    return not isinstance(error, (Unavailable, OSError))
-
-
-def _is_retryable(error: Exception) -> bool:
-    """Whether this is a connection lost before any write, a deadlock or a serialization failure."""
-    return isinstance(error, NotBegun) or (isinstance(error, psycopg.Error) and (error.sqlstate or "")[:2] == "40")
+    async def _lock_decide_write(
+        self, connection: Connection, entries: Sequence[Entry]
+    ) -> tuple[Group, list[Verdict | None]]:
+        if not await may_write(connection):
+            raise Unavailable(NO_STANDBY)
+        with CommitWitness(connection) as witness:
+            async with first_round_trip(connection):
+                group = await open_group(
+                    connection, entries, default_retention_s=self._default_retention_s, skip_locked=self._skips_locked
+                )
+                if self._skips_locked:
+                    await self._stalled_feeds.skip(connection, group, entries)
+            verdicts = [decide_entry(group, entry, self._window) for entry in entries]  # This fills `group`.
+            uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.to_store}
+            due = {use: kept_s for use, kept_s in uses.items() if (self._key_uses.peek(use) or 0) < kept_s}
+            await commit_group(connection, witness, group, due)
+        for use, kept_s in due.items():
+            self._key_uses.put(use, kept_s)
+        return group, verdicts
 
 
 def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
@@ -479,3 +454,28 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
         group.to_store.append(entry)
     group.audits.append((entry, result, None))
     return Receipt(result, identity, entry.sequence, cursor.contiguous, cursor.highest, entry.correlation_id)
+
+
+def _explain(error: Exception) -> str:
+    """Say why a group failed. `/readyz` shows the text to anyone, so it names no host, role or row."""
+    if isinstance(error, NotConnected):  # A failed login has no SQLSTATE, so only English messages are recognised.
+        if re.search(SERVER_FULL, str(error)):
+            return "the database has no free connection slot: raise its connection limit, or close other sessions"
+        return CANNOT_CONNECT
+    if isinstance(error, psycopg.Error) and error.sqlstate:
+        return f"the commit was not confirmed: {describe_error(error)}"
+    if isinstance(error, Unavailable):
+        return str(error)
+    return "the commit was not confirmed: see `group_failed` in the log"
+
+
+def _is_bug(error: Exception) -> bool:
+    """Whether this is a data exception, a constraint violation or an unexpected error in our own code."""
+    if isinstance(error, psycopg.Error):
+        return (error.sqlstate or "")[:2] in {"22", "23"}
+    return not isinstance(error, (Unavailable, OSError))
+
+
+def _is_retryable(error: Exception) -> bool:
+    """Whether this is a connection lost before any write, a deadlock or a serialization failure."""
+    return isinstance(error, NotBegun) or (isinstance(error, psycopg.Error) and (error.sqlstate or "")[:2] == "40")
