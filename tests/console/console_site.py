@@ -74,7 +74,7 @@ class Visitor:
         """Submit a form. An empty origin sends none."""
         headers = {"Cookie": self.cookie, "Content-Type": "application/x-www-form-urlencoded"}
         headers |= {} if origin == "" else {"Origin": origin or self.url}
-        return request(self.url, path, urlencode({"csrf": self.csrf} | form).encode(), headers)
+        return request(self.url, path, urlencode({"csrf": self.csrf, "nonce": uuid4().hex} | form).encode(), headers)
 
     def walk(self, path: str, pattern: str) -> list[str]:
         """Collect matches from all pages of a list."""

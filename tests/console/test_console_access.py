@@ -139,6 +139,18 @@ def test_a_change_needs_a_post_with_our_origin_and_token(site: ConsoleSite, tena
     assert tenant.changes()[0] == "device.retire"
 
 
+def test_concurrent_copies_of_a_form_run_once(site: ConsoleSite, tenant: Tenant):
+    visitor, path = site.sign_in(), tenant.base + "operations/credentials.create_credential"
+    nonce, later = (visitor.get(path).find(r'name="nonce" value="(\w+)"')[0] for _ in range(2))
+    submit = partial(visitor.post, path, role="sender", account="app")
+    with ThreadPoolExecutor(4) as pool:
+        replies = list(pool.map(lambda _: submit(nonce=nonce), range(4)))
+    assert sorted(reply.status for reply in replies) == [200, 409, 409, 409]
+    assert submit(nonce=later).status == 200
+    assert "already submitted" in submit(nonce=nonce).text
+    assert tenant.changes().count("credential.create") == 2
+
+
 def test_a_foreign_form_uses_no_permits(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
     """The origin is checked before the limit of calls, the project and the operation."""
     visitor, calls = site.sign_in(site.link(sample.name)), RateLimiter(Rate(1, 1000), lambda: 0)

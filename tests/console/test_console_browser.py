@@ -3,6 +3,7 @@
 Live updates are paused unless a test is about them, so that a page changes only after an action.
 """
 
+import asyncio
 import json
 from datetime import UTC, datetime, timedelta
 from importlib.resources import files
@@ -15,6 +16,7 @@ from playwright.sync_api import Locator, Page, expect
 from applications import new_application
 from fleet import issue
 from outgoing import decision, insert_intent
+from postseal.http.server import Connection
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 
@@ -221,6 +223,22 @@ def test_manage_credentials_and_holds_and_export_the_log(page: Page, tenant: Ten
     with page.expect_download() as download:
         page.get_by_role("link", name="Export").click()
     assert json.loads(download.value.path().read_text())["account"] == "os:ada"
+
+
+def test_a_form_that_the_browser_repeats_runs_once(page: Page, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+    """Regression: Chromium repeats a POST whose connection closes before the response, and both copies ran."""
+    send = Connection._send
+
+    async def lose_response(connection: Connection, *_: object) -> None:
+        monkeypatch.setattr(Connection, "_send", send)
+        connection.transport.abort()
+        await asyncio.Event().wait()  # The disconnect cancels the handler.
+
+    page.goto(tenant.base + "audit/credentials")
+    open_form(page, "New credential")
+    monkeypatch.setattr(Connection, "_send", lose_response)
+    assert "already submitted" in submit(page, role="sender", account="shop")
+    assert tenant.changes() == ["credential.create"]
 
 
 def test_remove_a_revoked_key(page: Page, tenant: Tenant):

@@ -205,7 +205,9 @@ class Console:
         cookie = _cookie(request)
         visit = replace(visit, grant=await self._find_session(request, cookie))
         await visit.authorise()
-        return replace(visit, form=_decode_with_token(body, cookie))
+        form = _decode_with_token(body, cookie)
+        await self._sessions.record_form(visit.grant, cookie, body)
+        return replace(visit, form=form)
 
     async def _sign_in(self, request: Request) -> Response:
         if request.scope["method"] != "POST":

@@ -1,6 +1,7 @@
 """A form for every operation, derived from its request type. All changes that the console makes pass through here."""
 
 import hashlib
+import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
@@ -192,6 +193,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         "operation": operation,
         "tenant": tenant,
         "inputs": inputs,
+        "nonce": secrets.token_hex(16),  # See `Sessions.record_form`.
         "button": BUTTONS.get(verb, verb),
         "is_destructive": verb in DESTRUCTIVE,
         "kinds": await _suggest_kinds(visit) if {"kind", "data"} <= operation.fields.keys() else [],

@@ -34,6 +34,7 @@ LINK_PREFIX: Final = "psl_"
 LINK_LIFETIME: Final = timedelta(minutes=15)
 SESSION_LIFETIME: Final = timedelta(hours=12)
 LINK_ENDED: Final = "the link is used or expired: run `postseal console login` again"
+FORM_REPEATED: Final = "this form was already submitted, perhaps by the browser: check whether the change was made"
 SIGN_IN_PERMITS: Final = 500
 """The permits that a sign-in takes from the caller's rate limit. Each sign-in stores a session and an audit event."""
 
@@ -68,6 +69,10 @@ VALUES (%(hash)s, %(is_link)s, %(tenant)s, %(account)s, %(may_write)s, %(may_rea
         now() + %(lifetime)s)
 """
 DELETE: LiteralString = "DELETE FROM console_sessions WHERE secret_hash = %s"
+RECORD_FORM: LiteralString = """
+UPDATE console_sessions SET submitted_forms = (%(digest)s::bytea || submitted_forms)[:50]
+WHERE secret_hash = %(hash)s AND %(digest)s <> ALL (submitted_forms)
+"""
 FIND: LiteralString = """
 SELECT hash, is_link, tenant, account, may_write, may_read_payloads, encrypted_credential,
        CASE WHEN tenant IS NOT NULL THEN ARRAY(SELECT project FROM projects p WHERE p.tenant = s.tenant) END
@@ -159,6 +164,20 @@ class Sessions:
             may_write=grant.may_write and not self._settings.console_read_only,
             may_read_payloads=grant.may_read_payloads and self._settings.console_payloads,
         )
+
+    async def record_form(self, grant: Grant, cookie: str, body: bytes) -> None:
+        """Record a form before its operation runs. Raises `conflict` if it is one of the session's last 50 forms.
+
+        A browser repeats a POST by itself if the connection closes before the response. Each rendered form has a random
+        `nonce`, so equal bodies are always the same submission.
+        """
+
+        async def record(connection: Connection) -> None:
+            values = {"hash": _hash(cookie), "digest": hashlib.sha256(body).digest()[:16]}
+            if not (await connection.execute(RECORD_FORM, values)).rowcount:
+                raise Refused(Reason.CONFLICT, FORM_REPEATED)
+
+        await self._database.transact(record, tenant=grant.tenant or UNKNOWN_TENANT)
 
     async def end(self, cookie: str) -> None:
         """Delete a session."""

@@ -996,9 +996,11 @@ CREATE TABLE console_sessions (
     may_read_payloads    boolean NOT NULL,
     -- The operator's credential. Its encryption key is derived from the session's cookie, which is not stored.
     encrypted_credential bytea,
-    expires_at           timestamptz NOT NULL
+    expires_at           timestamptz NOT NULL,
+    -- The digests of the latest submitted forms. A repeated submission is refused.
+    submitted_forms      bytea[] NOT NULL DEFAULT '{}'
 );
-GRANT SELECT, INSERT, DELETE ON console_sessions TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (submitted_forms), DELETE ON console_sessions TO {prefix}_admin;
 
 -- How often an outcome occurred in the `width_s` seconds from `at`. `project` is empty if it was unknown.
 CREATE TABLE counters (
