@@ -18,6 +18,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from fleet import as_owner
 from made_home import put_made_home
+from postseal.database import session
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, open_access
 from postseal.database.embedded import home_of
 from postseal.database.pool import Part, connect, conninfo_for
@@ -183,11 +184,16 @@ def test_a_used_up_connection_limit_is_reported_with_a_remedy(empty: Access):
         empty.check()
 
 
-def test_a_pooler_that_replaces_the_login_is_refused(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.anyio
+async def test_a_pooler_that_replaces_the_login_is_refused(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
     """Regression: the service ran with the owner's privileges, so it could have changed the audit log."""
-    monkeypatch.setattr(Access, "of", lambda access, _part: access.owner)
-    with pytest.raises(StartupError, match=r"run as '\w+' instead of '\w+': remove `user=`"):
+    monkeypatch.setattr(session, "_conninfo_of", lambda *_: shared_access.owner)
+    advice = r"run as '\w+' instead of '\w+': remove `user=`"
+    with pytest.raises(StartupError, match=advice):
         shared_access.check(needs_durability=False)
+    for part in Part:  # The pooler's configuration can change after the start.
+        with pytest.raises(session.NotConnected, match=advice):
+            await connect(shared_access.of(part), prepare=False)
 
 
 @pytest.mark.parametrize(

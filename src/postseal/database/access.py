@@ -28,7 +28,14 @@ from postseal.database.migrate import (
     require_schema_owner,
 )
 from postseal.database.pool import Database, Part, connect, conninfo_for
-from postseal.database.session import SET_UP, Session, explain_connect_error, is_password_refused, require_target
+from postseal.database.session import (
+    SET_UP,
+    Session,
+    explain_connect_error,
+    is_password_refused,
+    require_login,
+    require_target,
+)
 from postseal.database.transaction import Connection, within_deadline
 from postseal.errors import StartupError, Unavailable, WritesRefused
 from postseal.logs import logging_errors
@@ -80,12 +87,6 @@ class Access:
             raise StartupError(f"{self.passfile} has no passwords of the service's roles: run `postseal migrate`")
         for part in COMMITTING_PARTS:
             with connect_at_startup(self.of(part)) as connection:
-                [(login,)] = connection.execute("SELECT session_user")
-                if login != (role := f"{self.prefix}_{part}"):  # That login may have more privileges.
-                    raise StartupError(
-                        f"the service's sessions run as {login!r} instead of {role!r}: "
-                        "remove `user=` from the database's entry in the pooler's configuration"
-                    )
                 if part is Part.ADMIN:
                     require_schema_owner(connection, self.prefix)
                     require_current_schema(connection)
@@ -206,6 +207,7 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
             connection = stack.enter_context(psycopg.connect(located, autocommit=True))
             [row] = connection.execute(SET_UP)
             require_target(conninfo, connection.info, row)
+            require_login(conninfo, row[5])
             connection.execute("BEGIN").execute("ROLLBACK")  # A pooler in statement mode refuses this.
         except psycopg.OperationalError as error:
             failure = PasswordRefused if is_password_refused(conninfo, error) else StartupError

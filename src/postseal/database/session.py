@@ -93,6 +93,7 @@ SET_UP: LiteralString = """
 SELECT pg_backend_pid(), (pg_control_system()).system_identifier,
        CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
        current_setting('transaction_read_only')::boolean, extract(epoch FROM pg_postmaster_start_time()),
+       session_user,
        {session},
        set_config('row_security', 'off', false), set_config('client_min_messages', 'warning', false),
        set_config('default_transaction_isolation', 'read committed', false),
@@ -183,6 +184,16 @@ def require_target(conninfo: str, info: psycopg.ConnectionInfo, set_up: TupleRow
         raise psycopg.OperationalError(f"the server at {info.host}, port {info.port} is {state}, {why}")
 
 
+def require_login(conninfo: str, login: str) -> None:
+    """Raise psycopg.OperationalError if a pooler replaced a service's role. The other login may be more privileged."""
+    parameters = conninfo_to_dict(conninfo)
+    if parameters.get("password") == "" and login != (role := parameters.get("user", login)):  # See `conninfo_for`.
+        raise psycopg.OperationalError(
+            f"the service's sessions run as {login!r} instead of {role!r}: "
+            "remove `user=` from the database's entry in the pooler's configuration"
+        )
+
+
 class Session(psycopg.AsyncConnection[TupleRow]):
     """A connection to the primary. Behind a pooler `prepare_threshold` is None, and no session state may be kept."""
 
@@ -192,6 +203,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     _compared_until_s: ClassVar = dict[frozenset[Endpoint], float]()  # When the hosts must be compared again.
     _followed: ClassVar = set[tuple[asyncio.AbstractEventLoop, frozenset[Endpoint]]]()
     _endpoint: Endpoint
+    _login: str
     _cluster: Cluster = Cluster()  # On a standby, `_cluster` and `_timeline` keep their defaults.
     _timeline: int = 0
     _server_started: object = None  # The same for all addresses of one server.
@@ -394,7 +406,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             ) from None
         [row] = await cursor.fetchall()
         require_target(conninfo, self.info, row)
-        pid, system, timeline, _, self._server_started, *_ = row
+        pid, system, timeline, _, self._server_started, self._login, *_ = row
         # A pooler reports a made-up backend pid, because the real one changes.
         if pid != self.info.backend_pid:
             self.prepare_threshold = None
@@ -423,6 +435,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         try:
             arrays.register(connection)
             await connection._set_up(conninfo)  # noqa: SLF001 - the same class
+            require_login(conninfo, connection._login)  # noqa: SLF001 - after `_set_up`, which must see each promotion
         except BaseException:
             await connection.close()
             raise
