@@ -53,6 +53,12 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
         def ssl_context(self) -> ssl.SSLContext:
             return tls or create_client_context()  # The library's option `tls` would also require TLS for nats://.
 
+        def _connect_command(self) -> bytes:
+            # The library has just started TLS without telling asyncio's stream, so asyncio would warn at each close.
+            transport = cast("Any", self._transport)._io_writer.transport  # noqa: SLF001
+            transport.get_protocol()._over_ssl = transport.get_extra_info("sslcontext") is not None  # noqa: SLF001
+            return super()._connect_command()
+
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
             status = STATUS_LINE.match(headers or b"")
             return {"Status": status[1].decode()} if status else None

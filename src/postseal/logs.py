@@ -43,8 +43,6 @@ class _ThrottleLibraries(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log the record."""
-        if record.name == "asyncio" and str(record.msg).startswith("returning true from eof_received()"):
-            return False  # The NATS client causes this harmless warning whenever a TLS connection closes.
         if record.name.partition(".")[0] not in ("psycopg", "opentelemetry"):
             return True
         kind, now_s = str(record.msg), time.monotonic()

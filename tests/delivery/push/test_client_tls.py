@@ -10,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import uvloop
 from receivers import push, to
 
 from certificates import NEW_KEY, Authority, make_authority, openssl
@@ -20,7 +21,7 @@ from postseal.device.connection import network_error
 from postseal.device.http import HttpClient, Session
 from postseal.receiver import KeysUnreadable, fetch_key_set
 from postseal.settings import Settings
-from until import until
+from until import until, until_async
 
 pytestmark = pytest.mark.anyio
 RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
@@ -66,9 +67,11 @@ async def traces(port: int) -> None:
     await asyncio.to_thread(export)
 
 
-async def is_accepted(client: Callable[[int], Awaitable[None]], context: ssl.SSLContext) -> bool:
+async def is_accepted(
+    client: Callable[[int], Awaitable[None]], context: ssl.SSLContext, *, is_nats: bool = False
+) -> bool:
     """Whether the client sends data to a server with this context."""
-    is_nats, received = client in (nats, nats_push), list[bytes]()
+    is_nats, received = is_nats or client in (nats, nats_push), list[bytes]()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
@@ -105,6 +108,22 @@ async def test_an_authority_without_key_usage_is_accepted_despite_strict_default
     assert not await is_accepted(client, plain.serving("DNS:other.example"))
     assert not await is_accepted(client, plain.serving("IP:127.0.0.1", days=0))
     assert not await is_accepted(client, authority.serving("IP:127.0.0.1"))
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_closing_a_nats_connection_logs_no_warning(
+    run: Callable[..., bool], authority: Authority, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    """A device's application got asyncio's warning about `eof_received` for each batch."""
+
+    async def wait_for_close(port: int) -> None:
+        client = await broker.connect(f"tls://127.0.0.1:{port}")
+        await until_async(lambda: not client.is_connected)
+        await broker.close(client)
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    assert run(is_accepted(wait_for_close, authority.serving("IP:127.0.0.1"), is_nats=True))
+    assert caplog.messages == []
 
 
 async def test_a_collector_can_request_the_client_certificate_after_the_handshake(
