@@ -112,8 +112,9 @@ def test_insert_with_sqlalchemy(application: Application, members: dict[str, Any
     ids=["project", "tenant", "no tenant", "no project"],
 )
 def test_other_tenants_and_projects_are_denied(application: Application, members: dict[str, Any]) -> None:
-    with application.connect() as connection, pytest.raises(errors.InsufficientPrivilege):
+    with application.connect() as connection, pytest.raises(errors.InsufficientPrivilege) as raised:
         connection.execute(*new_intent(**members).psycopg())
+    assert "`postseal login allow`" in str(raised.value.diag.message_hint)
     assert stored(application) == []
 
 

@@ -39,7 +39,7 @@ async def test_a_move_waits_for_old_snapshots_and_refuses_new_intents(
             old.execute(*new_intent().psycopg())
         monkeypatch.undo()
         await run()
-        with pytest.raises(psycopg.errors.ObjectInUse):
+        with pytest.raises(psycopg.errors.ObjectInUse, match=r"HINT: +Retry .* new cell"):
             application.insert(new_intent())
     with as_owner(shared_access) as owner:
         assert owner.execute("SELECT tenant FROM intents").fetchall() == [("acme",)]

@@ -87,7 +87,8 @@ CREATE FUNCTION require_active(wanted_tenant text) RETURNS boolean LANGUAGE plpg
 BEGIN
     IF EXISTS (SELECT FROM postseal.fences WHERE tenant = wanted_tenant) THEN
         RAISE object_in_use
-            USING MESSAGE = 'the tenant is moving, has moved to another cell, is being deleted, or was deleted';
+            USING MESSAGE = 'the tenant is moving, has moved to another cell, is being deleted, or was deleted',
+                  HINT = 'Retry the transaction during a move. After the move, connect to the tenant''s new cell.';
     END IF;
     RETURN true;
 END $$;
@@ -686,8 +687,12 @@ BEGIN
     PERFORM require_active(tenant) FROM enqueue_logins
     WHERE tenant = wanted_tenant AND login = session_user AND login = pg_get_userbyid(role)
       AND wanted_project = ANY (projects);
-    IF NOT FOUND OR current_setting('transaction_isolation') = 'read committed' THEN
-        RETURN FOUND;
+    IF NOT FOUND THEN
+        RAISE insufficient_privilege
+            USING MESSAGE = 'row-level security does not allow this login to insert intents for this project',
+                  HINT = 'Check the tenant and the project, or run `postseal login allow`.';
+    ELSIF current_setting('transaction_isolation') = 'read committed' THEN
+        RETURN true;
     END IF;
     -- The transaction's snapshot may show a deleted row. Locking that row raises a serialization failure.
     -- The rollback releases the lock at once, so that an open transaction cannot delay `postseal login disallow`.
