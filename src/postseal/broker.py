@@ -55,8 +55,9 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
 
         def _connect_command(self) -> bytes:
             # The library has just started TLS without telling asyncio's stream, so asyncio would warn at each close.
-            transport = cast("Any", self._transport)._io_writer.transport  # noqa: SLF001
-            transport.get_protocol()._over_ssl = transport.get_extra_info("sslcontext") is not None  # noqa: SLF001
+            with suppress(AttributeError):  # These private names may change, and the warning is harmless.
+                transport = cast("Any", self._transport)._io_writer.transport  # noqa: SLF001
+                transport.get_protocol()._over_ssl = transport.get_extra_info("sslcontext") is not None  # noqa: SLF001
             return super()._connect_command()
 
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
