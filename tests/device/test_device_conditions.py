@@ -596,6 +596,7 @@ def test_a_failed_settlement_is_shown_until_its_command_is_due_again(
         set_url(first := opened(home), f"http://127.0.0.1:{port}")
         with pytest.raises(Unreachable, match="cannot be settled"):
             first.receive(print)
+    (home / "settlements").unlink()  # A full disk or a crash loses this file.
     set_url(later := opened(home), plane.url)
     for age_s, expected in ((kept_s, {"settling in apollo": "unreachable"}), (ended_s, {})):
         os.utime(home / "condition.settling in apollo", (time.time() - age_s,) * 2)

@@ -407,6 +407,7 @@ def test_a_blocked_settlement_stays_in_the_status_while_its_lease_runs(
                 run.receive(print)
             assert ["cannot be settled" in each.text for each in device.status().conditions] == [True]
     set_url(device, plane.url)
+    (home / "settlements").unlink()  # A full disk or a crash loses this file.
     plane.make_due()
     assert (opened(home).receive(print).duplicates, device.status().conditions) == (1, [])
 

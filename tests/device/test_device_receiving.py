@@ -98,6 +98,7 @@ def test_lost_settlement_does_not_run_the_handler_again(
     with Device(home) as device, pytest.raises(Unreachable):
         device.receive(kept.append)
     monkeypatch.undo()
+    (home / "settlements").unlink()  # A full disk or a crash loses this file.
     plane.make_due()
     assert opened(home).receive(kept.append).duplicates == 2
     assert len(kept) == 2

@@ -119,7 +119,7 @@ class Claims:
         self.downloads: dict[str, Download] = {}  # The unfinished ones, by project.
         self._to_repeat: dict[str, Any] | None = None  # The request of rule 5.
         self._latest: _SentClaim | None = None  # The latest claim that worked.
-        self._succeeded_s = -math.inf  # When a claim last worked.
+        self.succeeded_s = -math.inf  # When a claim last worked.
         self._number = 0  # The highest number sent. It may not have arrived.
         self._was_throttled = False
         self._is_poll_open = False  # Whether a long poll may still wait at the service.
@@ -158,7 +158,7 @@ class Claims:
             raise
         finally:
             self.poll_ends_s = 0.0
-        self._was_throttled, self._succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
+        self._was_throttled, self.succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
         if claim.omitted:  # A repeat has left out a project that the first request included.
             self.lost = self._latest
             return None
@@ -250,7 +250,7 @@ class Claims:
 
     def is_hopeless(self, error: Unreachable, lease_ends_s: float) -> bool:
         """Whether to give up a lease after this error. Only a claim that works rules out an outage."""
-        return self._succeeded_s > lease_ends_s + (0 if _is_blocked(error) else PATIENCE_S)
+        return self.succeeded_s > lease_ends_s + (0 if _is_blocked(error) else PATIENCE_S)
 
     def _renew(self, lost: _SentClaim) -> Claim:
         for _ in range(2):  # An outage may end between the renewal and the check.

@@ -242,6 +242,7 @@ class Home:
         self.enrolling = self.root / "enrolling"  # Exists while an enrolment is unfinished.
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
+        self.settlements = self.root / "settlements"  # Unconfirmed settlements, for the next receiver.
         self.progress = self.root / "progress"  # A sync stamps this file at its start, and every few seconds.
         self.polled = self.root / "polled"  # A receiver stamps this file as it works.
         self.waiting = self.root / "waiting"  # A sync stamps this file to ask another for the `syncing` lock.

@@ -193,7 +193,7 @@ class Receiver:
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self.delay = _Delay(home.conditions)
-        self._settlements = Settlements(self._claims, http)
+        self._settlements = Settlements(self._claims, http, home.settlements)
         self._call, self._watcher = _Call(), Watcher(home)
         self.show_progress = home.show_receiving
 
@@ -223,13 +223,15 @@ class Receiver:
         Without `upload`, they wait for a later call. The call adds to a given `report`, even if it raises.
         """
         report = report or ReceiveReport()
-        if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would clear the condition only at its end.
-            self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload, report=report)
-            if report.claimed:
-                return report
+        if (
+            wait_s > 1
+            and self._conditions.get("receiving")  # A long poll would clear the condition only at its end.
+            and self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload, report=report).claimed
+        ):
+            return report
         is_short_poll = in_threads and wait_s > 0 and uptime_s() < self._claims.short_polls_until_s
         if self._settlements.unconfirmed and self._home.is_locked("receiving"):
-            self._settlements.repeat_without_lock()  # The process that has taken the lock does not know them.
+            self._settlements.repeat_without_lock()  # The process that has taken the lock may not know them.
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (
             self._conditions.watch("receiving", stop),
@@ -238,7 +240,7 @@ class Receiver:
             if is_locked:
                 self._call, self._claims.stop = _Call(handler, report, in_threads, is_running=True, upload=upload), stop
                 self._watcher.resume()
-                self._settlements.connections.clear()  # A forked child inherits these, but not the threads.
+                self._settlements.resume()
                 poll_ends_s, is_interrupted = uptime_s() + wait_s, False
                 try:
                     self._call.postponed = set() if in_threads or handler is None else self._watcher.crashed_projects
@@ -258,6 +260,8 @@ class Receiver:
                         self._follow_threads()
                     finally:
                         self._call.is_running = False
+                        if not is_interrupted:
+                            self._settlements.save()
                     if is_interrupted or stop.is_set():
                         self._claims.end_long_poll()
                 if error := next(iter(self._call.errors.values()), None):

@@ -3,20 +3,26 @@
 A settlement counts even after its lease has run out, until a claim takes the command again. Claims therefore leave out
 a project whose unconfirmed settlement is that late, until `Claims.is_hopeless` gives the settlement up.
 Each project has its own requests, because a firewall may drop those of a single project.
+Between calls, a file passes the unconfirmed settlements to the next receiver. Losing that file costs only an attempt.
 """
 
+import hashlib
+import os
 import threading
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from postseal.device.claims import Claims
+from postseal.device.home import IdentityChanged
 from postseal.device.http import HttpClient
 from postseal.device.responses import Response, advise_on_request
 from postseal.device.system import uptime_s
 from postseal.errors import DeviceError, RequestLost, Unreachable
+from postseal.private_files import open_private
 
 SETTLE_PATH: Final = "/v1/deliveries/settle"
 MAX_SETTLEMENTS: Final = 100
@@ -44,8 +50,8 @@ def confirm_settlements(response: Response, items: Iterable[Mapping[str, object]
 class Settlements:
     """The unconfirmed settlements of one receiver. Only one thread at a time may add or send those of a project."""
 
-    def __init__(self, claims: Claims, http: HttpClient) -> None:
-        self._claims, self._http = claims, http
+    def __init__(self, claims: Claims, http: HttpClient, file: Path) -> None:
+        self._claims, self._http, self._file = claims, http, file
         self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The project that failed last comes last.
         self.connections: dict[str, HttpClient] = {}  # The requests of `send_on_own_connection`, by project.
         self.spare, self._spare_lock = HttpClient(http.session), threading.Lock()  # Saves a handshake per command.
@@ -55,6 +61,36 @@ class Settlements:
         for settlement in settlements:
             project = str(settlement[1]["project"])
             self.unconfirmed[project] = [*self.unconfirmed.get(project, ()), settlement][-MAX_SETTLEMENTS:]
+
+    def save(self) -> None:
+        """Try to leave the unconfirmed settlements to the next receiver. The caller holds the `receiving` lock."""
+        if settlements := [each for own in self.unconfirmed.copy().values() for each in own]:
+            body = msgspec.msgpack.encode((self._claims.succeeded_s, settlements))  # `is_hopeless` needs that time.
+            with suppress(OSError, DeviceError, IdentityChanged):
+                content = self._hash(body) + body
+                with os.fdopen(open_private(self._file, os.O_TRUNC), "wb") as opened:
+                    opened.write(content)
+
+    def resume(self) -> None:
+        """Take over the saved settlements. Call this after taking the `receiving` lock."""
+        self.connections.clear()  # A forked child inherits these, but not the threads.
+        with suppress(OSError):
+            content = self._file.read_bytes()
+            digest = self._hash(body := content[hashlib.sha256().digest_size :])
+            self._file.unlink()  # A time limit could otherwise end every run at a settlement that hangs.
+            if content.startswith(digest):
+                succeeded_s, saved = msgspec.msgpack.decode(body, type=tuple[float, list[Settlement]])
+                known, now_s = [item for own in self.unconfirmed.values() for _, item in own], uptime_s()
+                # The times can lie far ahead after a restart of the machine.
+                self._claims.succeeded_s = max(self._claims.succeeded_s, min(succeeded_s, now_s))
+                self.add(
+                    (min(ends_s, now_s + self._claims.lease_s), item) for ends_s, item in saved if item not in known
+                )
+
+    def _hash(self, body: bytes) -> bytes:
+        """Detect damage, and an enrolment for another device or tenant, which changes the credential."""
+        _, credential = self._http.session.endpoint()
+        return hashlib.sha256(f"{credential} ".encode() + body).digest()
 
     def find_late_projects(self) -> set[str]:
         """Return the projects in which a claim would count an unconfirmed settlement's lease as a failure."""

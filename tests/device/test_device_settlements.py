@@ -1,0 +1,106 @@
+"""A settlement that fails is repeated before the next claim, also by another process."""
+
+import shutil
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from hostile import answer, between, listening
+from plane import Opened, Plane, set_url
+
+from postseal.device import Device, Unreachable, claims, http, receive, settlements
+from postseal.device.system import uptime_s
+
+
+@pytest.fixture(autouse=True)
+def no_repeats(timing: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "THROTTLED_REPEATS", 0)
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 0.0)
+
+
+@contextmanager
+def refusing(plane: Plane, device: Device, status: str = "429 No") -> Generator[None]:
+    """Let a gateway refuse all settlements."""
+    with listening(between(plane.url, lambda each: answer(status, b"") if b"/settle" in each else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        yield
+    set_url(device, plane.url)
+
+
+def fail_to_settle(plane: Plane, home: Path, runs: int = 1) -> None:
+    plane.deliver("sensor", 2)
+    for _ in range(runs):
+        with Device(home) as run, refusing(plane, run), pytest.raises(Unreachable, match="cannot be settled"):
+            run.receive(print)
+
+
+@pytest.mark.parametrize("runs", [1, 3])
+def test_the_next_run_settles_before_it_claims(plane: Plane, home: Path, opened: Opened, runs: int):
+    """Regression: the next command waited for the end of the lease, and the first command lost an attempt."""
+    fail_to_settle(plane, home, runs)
+    plane.make_due()
+    assert (device := opened(home)).receive(print).handled == 1
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,), (1,)]
+    assert (device.status().conditions, (home / "settlements").exists()) == ([], False)
+
+
+def test_a_process_does_not_add_its_own_stored_settlements(plane: Plane, device: Device):
+    plane.deliver("sensor")
+    with refusing(plane, device):
+        for _ in range(2):
+            with pytest.raises(Unreachable):
+                device.receive(print)
+    assert len(device._workers.receiver._settlements.unconfirmed["apollo"]) == 1
+
+
+def test_a_clones_settlement_does_not_end_a_later_attempt(plane: Plane, home: Path, tmp_path: Path, opened: Opened):
+    fail_to_settle(plane, home)
+    shutil.copytree(home, clone := tmp_path / "clone")
+    plane.make_due()
+    assert (claim := opened(home)._workers.receiver._claims.claim({}, 0))
+    assert [item.attempt for item in claim.items] == [2]
+    assert (device := opened(clone)).receive(print).claimed == 0
+    assert (plane.states("sensor"), device.status().conditions) == (["pending", "pending"], [])
+
+
+@pytest.mark.parametrize("change", ["tenant", "changed verdict", "truncated file"])
+def test_foreign_or_damaged_settlements_are_not_sent(plane: Plane, home: Path, opened: Opened, change: str):
+    fail_to_settle(plane, home)
+    content = (file := home / "settlements").read_bytes()
+    if change == "tenant":
+        plane.with_tenant().enrol(home, "sensor")
+    else:
+        file.write_bytes(content[:-9] if change == "truncated file" else content.replace(b"delivered", b"untrusted"))
+    with refusing(plane, device := opened(home)):
+        assert device.receive(print).claimed == 0
+    assert not file.exists()
+
+
+def test_a_full_disk_does_not_hide_why_a_settlement_failed(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(settlements, "open_private", full := Mock(side_effect=OSError(28, "No space left on device")))
+    fail_to_settle(plane, home)
+    assert full.called
+
+
+def test_single_runs_give_up_a_blocked_settlement(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Claims leave out the project of a late settlement, and no run claims before it has tried to settle."""
+    fail_to_settle(plane, home)
+    for module in (claims, receive, settlements):
+        monkeypatch.setattr(module, "uptime_s", lambda: uptime_s() + 100)
+    plane.make_due()
+    for _ in range(2):
+        with Device(home) as run, refusing(plane, run, "403 No"), suppress(Unreachable):
+            run.receive(print)
+    assert plane.query("SELECT max(attempt) FROM queue WHERE tenant = %s") == [(2,)]
+
+
+def test_a_settlement_that_outlasts_a_time_limit_ends_only_one_run(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    fail_to_settle(plane, home)
+    monkeypatch.setattr(settlements.Settlements, "send", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        opened(home).receive(print)
+    assert not (home / "settlements").exists()
