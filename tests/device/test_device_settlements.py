@@ -1,9 +1,11 @@
 """A settlement that fails is repeated before the next claim, also by another process."""
 
 import shutil
+import threading
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -12,6 +14,7 @@ from plane import Opened, Plane, set_url
 
 from postseal.device import Device, Unreachable, claims, http, receive, settlements
 from postseal.device.system import uptime_s
+from until import WAIT_LIMIT_S
 
 
 @pytest.fixture(autouse=True)
@@ -104,3 +107,20 @@ def test_a_settlement_that_outlasts_a_time_limit_ends_only_one_run(
     with pytest.raises(KeyboardInterrupt):
         opened(home).receive(print)
     assert not (home / "settlements").exists()
+
+
+def test_a_claim_does_not_overtake_the_retry_of_a_settlement(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: both left together. A rate limit admitted the claim, which skipped the project, every time."""
+    monkeypatch.setattr(receive, "Backoff", lambda: SimpleNamespace(pause_after=lambda _: -receive.RETRY_PAUSE_S))
+    monkeypatch.setattr(receive, "HEAD_START_S", WAIT_LIMIT_S)
+    receiver, unconfirmed = device._workers.receiver, list[bool]()
+    plane.deliver("sensor")
+    with refusing(plane, device):
+        receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
+    monkeypatch.setattr(
+        receiver._claims, "claim", lambda *_: unconfirmed.append(bool(receiver._settlements.unconfirmed))
+    )
+    receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
+    assert unconfirmed == [False]

@@ -61,6 +61,7 @@ BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the handlers of one call may delay other work.
 CHECK_WAIT_S: Final = 3.0  # How long all stream checks of a receiver together may delay its commands.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
+HEAD_START_S: Final = 1.0  # How long a claim waits for repeated settlements. A rate limit may admit only one request.
 DOWNLOAD_POLL_S: Final = 5.0  # The time between claims during a download, which may need all of a slow link.
 FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of its results.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
@@ -741,7 +742,7 @@ class Receiver:
             call.waited_s += time.monotonic() - started_s
             call.errors.pop(project, None)  # An earlier failure must not hold back the new settlements.
 
-    def _start_thread(self, project: str, work: Callable[[], Claim | None]) -> None:
+    def _start_thread(self, project: str, work: Callable[[], Claim | None]) -> threading.Thread | None:
         """Run `work` and then settle, unless the project has a thread. `_follow_threads` takes the download."""
 
         def pause(error: DeviceError) -> None:
@@ -771,21 +772,25 @@ class Receiver:
                     self._call.ended.put((project, downloaded))
 
         with self._call.lock:  # `_has_room` must count the new thread.
-            if project not in self._call.threads:
-                is_retry = project in self._retries
-                _, backoff = self._retries.pop(project, (0, Backoff()))
-                start_timer(0, run)
-                if not self._call.threads:
-                    self._call.busy_since_s = uptime_s()
-                self._call.threads[project] = uptime_s()
+            if project in self._call.threads:
+                return None
+            is_retry = project in self._retries
+            _, backoff = self._retries.pop(project, (0, Backoff()))
+            thread = start_timer(0, run)
+            if not self._call.threads:
+                self._call.busy_since_s = uptime_s()
+            self._call.threads[project] = uptime_s()
+            return thread
 
     def _settle(self, settlements: list[Settlement]) -> None:
         """Send these settlements, and the unconfirmed ones of the projects that are not paused."""
         self._settlements.add(settlements)
         paused, failures = self._find_paused_projects() - {item["project"] for _, item in settlements}, 0
+        claim_at_s = time.monotonic() + HEAD_START_S
         for project in [project for project in self._settlements.unconfirmed.copy() if project not in paused]:
             if self._call.has_threads:
-                self._start_thread(project, lambda: None)
+                if thread := self._start_thread(project, lambda: None):
+                    thread.join(max(0, claim_at_s - time.monotonic()))
                 continue
             try:
                 with self._watch_settling(project):
