@@ -212,6 +212,7 @@ def test_a_lost_command_stays_in_the_status_until_it_arrives(
     set_url(device, plane.url)
     assert opened(home).receive(print).claimed == 0
     assert ["lost in transit" in each.text for each in device.status().conditions] == [True]
+    assert not any("retries" in each.advice for each in device.status().conditions), "a new run cannot download it"
     plane.make_due()
     assert (opened(home).receive(print).handled, codes(device)) == (1, [])
 

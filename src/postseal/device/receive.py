@@ -615,7 +615,10 @@ class Receiver:
         project, subject = download.first.project, f"commands of {download.first.project}"
         earlier = self._conditions.get(subject)
         if not (earlier or download.claim.is_duplicated):  # The process may end during the download.
-            advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
+            advice = (
+                "Unless this process still downloads the command, the service repeats it after its lease."
+                " If this persists, check the link's speed, and look for a firewall or proxy."
+            )
             text = f"a command was lost in transit: {download.first}"
             self._conditions.report(subject, "unreachable", text, advice, delivery=str(download.first.delivery))
         try:
