@@ -16,7 +16,7 @@ from hostile import answer, between, forward, listening, read_request
 from plane import Opened, Plane, set_url
 
 from postseal.delivery import pull
-from postseal.device import Device, Unreachable, background, claims, http, receive
+from postseal.device import Device, Unreachable, background, claims, http
 from postseal.device.system import uptime_s
 from until import until
 
@@ -192,7 +192,7 @@ def test_a_rate_limit_that_delays_commands_is_reported_until_it_ends(
             [condition] = device.status().conditions
         assert (condition.code, "status 429" in condition.text) == ("commands_delayed", True)
         assert caplog.messages == [str(condition)]
-        monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 100)
+        monkeypatch.setattr(claims, "uptime_s", lambda: uptime_s() + 100)
         device.receive(print)
     assert device.status().conditions == []
 

@@ -30,7 +30,7 @@ import msgspec
 
 from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt
-from postseal.device.home import IdentityChanged
+from postseal.device.home import Conditions, IdentityChanged
 from postseal.device.http import CLAIM_PATH, EXTRA_TIMEOUTS_S, FIRST_EXTENDED_STEP, Backoff, HttpClient
 from postseal.device.identity import Renewer
 from postseal.device.responses import ForeignResponse, HiddenConflict, HiddenRefusal, RateLimited, Response, Throttled
@@ -49,6 +49,8 @@ LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the le
 MAX_WAIT_S: Final = 30
 STOP_WAIT_S: Final = 1.0  # How long a receiver that stops waits for `end_long_poll`.
 SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
+DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
+DELAY_ADVICE: Final = "If this persists, raise the gateway's limits for requests and connections per address."
 
 
 class Delivery(Attempt, frozen=True):
@@ -102,6 +104,33 @@ class Download:
     claim: _SentClaim
     first: Attempt
     ends_s: float  # The end of the lease that the recovery found.
+
+
+class Delay:
+    """The condition `commands_delayed`. No call fails in these cases, so nothing else would show them.
+
+    The receiver's connection refers to this object. A reference to the receiver would keep a dropped Device open.
+    """
+
+    def __init__(self, conditions: Conditions) -> None:
+        self._conditions, self._shown_until_s = conditions, -math.inf
+
+    def on_repeated(self, refusal: Unreachable) -> None:
+        """Report a request that got through only after repeats."""
+        self._shown_until_s = uptime_s() + DELAY_SHOWN_S
+        self._report(f"requests must be repeated: {refusal.problem}")
+
+    def on_claim(self, *, has_short_polls: bool) -> None:
+        """After a claim has worked, report short polls or clear the condition. A recent repeat stays in the status."""
+        if uptime_s() < self._shown_until_s:
+            return
+        if has_short_polls:
+            self._report("long polls are off after a rate limit")
+        else:
+            self._conditions.clear("prompt delivery")
+
+    def _report(self, cause: str) -> None:
+        self._conditions.report("prompt delivery", "commands_delayed", f"commands are late: {cause}", DELAY_ADVICE)
 
 
 class Claims:

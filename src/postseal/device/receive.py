@@ -29,13 +29,13 @@ from queue import Empty
 from typing import Any, Final, cast
 
 from postseal import tracing
-from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delivery, Download
+from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delay, Delivery, Download
 from postseal.device.commands import Command, Handlers, HandlerUnusable, fingerprint, result_event, run_handler
 from postseal.device.connection import TimedOut
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import CANCEL_ADVICE, Attempt, Watcher, end_overdue_orphan
-from postseal.device.home import Condition, Conditions, FileLock, Home, IdentityChanged
+from postseal.device.home import Condition, FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import log
@@ -67,7 +67,6 @@ FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of 
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
-DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that is not retried within this time has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
@@ -75,7 +74,6 @@ INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
     " A large command on a slow link can need ten minutes."
 )
-DELAY_ADVICE: Final = "If this persists, raise the gateway's limits for requests and connections per address."
 
 _Ended = tuple[str, Claim | None]  # A thread's project, and the claim that it has downloaded.
 
@@ -148,33 +146,6 @@ def full_of_results_condition(projects: set[str]) -> Condition:
     return Condition("commands", OutboxFull.code, text, "Let the device upload the results, or free some space.")
 
 
-class _Delay:
-    """The condition `commands_delayed`. No call fails in these cases, so nothing else would show them.
-
-    The receiver's connection refers to this object. A reference to the receiver would keep a dropped Device open.
-    """
-
-    def __init__(self, conditions: Conditions) -> None:
-        self._conditions, self._shown_until_s = conditions, -math.inf
-
-    def on_repeated(self, refusal: Unreachable) -> None:
-        """Report a request that got through only after repeats."""
-        self._shown_until_s = uptime_s() + DELAY_SHOWN_S
-        self._report(f"requests must be repeated: {refusal.problem}")
-
-    def on_claim(self, *, has_short_polls: bool) -> None:
-        """After a claim has worked, report short polls or clear the condition. A recent repeat stays in the status."""
-        if uptime_s() < self._shown_until_s:
-            return
-        if has_short_polls:
-            self._report("long polls are off after a rate limit")
-        else:
-            self._conditions.clear("prompt delivery")
-
-    def _report(self, cause: str) -> None:
-        self._conditions.report("prompt delivery", "commands_delayed", f"commands are late: {cause}", DELAY_ADVICE)
-
-
 class Receiver:
     """Receives the commands of one device."""
 
@@ -193,7 +164,7 @@ class Receiver:
         self._checked_projects, self._check_left_s = set[str](), CHECK_WAIT_S
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
-        self.delay = _Delay(home.conditions)
+        self.delay = Delay(home.conditions)
         self._settlements = Settlements(self._claims, http, home.settlements)
         self._call, self._watcher = _Call(), Watcher(home)
         self.show_progress = home.show_receiving
