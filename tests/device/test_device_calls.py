@@ -618,7 +618,7 @@ def test_connections_carry_fewer_requests_after_a_reused_one_has_timed_out():
 
         assert count_connections(3) == 1
         client.max_timeout_s = 0.0
-        with pytest.raises(RequestLost, match=r"timed out.*firewall that stalls connections"):
+        with pytest.raises(RequestLost, match=r"timed out.*firewall that stalls connections.*gateway's rate limit"):
             client.get("/")
         client.max_timeout_s = WAIT_LIMIT_S
         assert count_connections(6) == 3

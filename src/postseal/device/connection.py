@@ -529,7 +529,8 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool, sch
     if getattr(error, "errno", None) == errno.EMFILE:
         remedy = "close files in this process, or raise its limit: `ulimit -n`"
     elif isinstance(error, TimeoutError) and is_connected:
-        advice = f"{RETRIES} {remedy}, and look for a firewall that stalls connections."
+        causes = "a firewall that stalls connections, or a gateway's rate limit that queues requests"
+        advice = f"{RETRIES} {remedy}, and look for {causes}."
         return TimedOut(f"{host} cannot be reached: the response timed out", advice=advice)
     elif isinstance(error, ConnectionError | ssl.SSLEOFError):
         remedy += ", and look for a gateway's rate limit"
