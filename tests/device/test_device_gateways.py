@@ -197,6 +197,18 @@ def test_a_rate_limit_that_delays_commands_is_reported_until_it_ends(
     assert device.status().conditions == []
 
 
+def test_the_end_of_a_delay_is_not_logged_as_prompt_delivery_while_settling_fails(
+    plane: Plane, device: Device, caplog: pytest.LogCaptureFixture
+):
+    caplog.set_level("INFO", "postseal.device.conditions")
+    device._workers.receiver.delay.on_claim(has_short_polls=True)
+    plane.deliver("sensor")
+    with gateway(plane, device, lambda request: LIMITED if b"/settle" in request else None), pytest.raises(Unreachable):
+        device.receive(print)
+    recoveries = [each.message for each in caplog.records if each.levelname == "INFO"]
+    assert recoveries == ["a claim for commands got through without prolonged repeats"]
+
+
 def test_an_outage_is_not_reported_as_a_rate_limit(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: a second condition advised raising the gateway's limits until the outage ended."""
     monkeypatch.setattr(http, "NOTABLE_DELAY_S", 0.0)

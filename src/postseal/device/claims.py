@@ -126,8 +126,8 @@ class Delay:
             return
         if has_short_polls:
             self._report("long polls are off after a rate limit")
-        else:
-            self._conditions.clear("prompt delivery")
+        else:  # Commands may still be late for another reason, such as failing settlements.
+            self._conditions.clear("prompt delivery", "a claim for commands got through without prolonged repeats")
 
     def _report(self, cause: str) -> None:
         self._conditions.report("prompt delivery", "commands_delayed", f"commands are late: {cause}", DELAY_ADVICE)

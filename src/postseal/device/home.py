@@ -596,8 +596,8 @@ class Conditions:
                 conditions.append(Condition("disk", "disk_full", text, advice))
         return conditions
 
-    def clear(self, subject: str) -> None:
-        """Remove the subject's condition and log the recovery."""
+    def clear(self, subject: str, recovery: str = "") -> None:
+        """Remove the subject's condition. Log `recovery`, or else that the subject works again."""
         if subject in ("sending", "receiving") and (ended := self.get(subject)):
             for other in filter(None, map(self.get, (*UPKEEP_SUBJECTS, "reporting"))):
                 # The upkeep repeats its requests only later. It then reports a failure that had another cause.
@@ -610,7 +610,7 @@ class Conditions:
         if was_reported and subject == "receiving" and (keys := self.get("signing keys")):
             was_reported = keys.code != "signing_keys_replaced"  # Claims work again, but no command can run.
         if was_reported:
-            condition_log.info("%s works again", subject, extra={"subject": subject})
+            condition_log.info("%s", recovery or f"{subject} works again", extra={"subject": subject})
 
     def read_age_s(self, subject: str) -> float:
         """Return the seconds since the subject's condition last changed, or 0 if unknown."""
