@@ -140,6 +140,17 @@ def test_receive_fails_if_a_result_waits_outside_the_outbox(
     assert (ran.code, ran.err.count("results of commands wait outside the outbox: the disk is full")) == (1, 1)
 
 
+@pytest.mark.parametrize("command", ["sync", "receive"])
+def test_a_single_run_mentions_slow_responses_and_succeeds(
+    device: Machine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, command: str
+):
+    monkeypatch.setattr("postseal.device.status.SLOW_RESPONSE_S", 0.0)
+    monkeypatch.setattr("postseal.device.connection.SUSPENSION_S", 600.0)
+    device("send", "heartbeat", HEARTBEAT)
+    ran = device(command)
+    assert (ran.code, "small requests take over" in ran.err + caplog.text) == (0, True)
+
+
 def test_receive_succeeds_if_a_running_sync_has_yet_to_send_a_result(
     device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch
 ):

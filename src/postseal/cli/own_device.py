@@ -43,6 +43,7 @@ from postseal.device.repair import can_repair, list_losses
 from postseal.device.report import send_fault_from_snapshot
 from postseal.device.results import WAITING, Results
 from postseal.device.sender import explain_blocked, rejected_condition
+from postseal.device.status import LATENCY
 from postseal.device.store import Store
 from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
@@ -66,6 +67,7 @@ RECEIVE_SUBJECTS = (
     "settling",
 )
 STUCK_SYNC = ("sending", "stuck")
+STUCK_RECEIVER = ("receiving", "stuck")
 LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
@@ -366,7 +368,7 @@ def _sync(args: Namespace) -> None:
     if report.rejected:
         problems.append(rejected_condition(report.rejected))
     # These conditions do not fail the sync. A stuck receiver cannot log its own problem.
-    notes = [c for c in conditions if c.subject == TRANSPORT or (c.subject, c.code) == ("receiving", "stuck")]
+    notes = [c for c in conditions if c.subject in (TRANSPORT, LATENCY) or (c.subject, c.code) == STUCK_RECEIVER]
     for problem in (*problems, *notes):
         say(str(problem))
     if len(list_losses(home.database)) > earlier_losses:  # Only this run fails, because the device works again.

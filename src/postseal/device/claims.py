@@ -138,6 +138,7 @@ class Claims:
 
     def __init__(self, http: HttpClient, renewer: Renewer) -> None:
         self._http, self._renewer = http, renewer
+        http.wait_share = 1 / 3  # A lost long poll ends within 40 s, well before its leases do.
         self.stop = threading.Event()  # Ends the waits of the current call.
         self.size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self.max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
@@ -335,5 +336,4 @@ class Claims:
 
     def post(self, path: str, document: dict[str, Any], wait_s: float = 0, http: HttpClient | None = None) -> Response:
         """Send a signed request."""
-        wait_s /= 3  # This only extends the timeout. A lost long poll ends within 40 s, well before its leases do.
         return self._renewer.send_signed(partial((http or self._http).post, path, document, wait_s=wait_s), self.stop)

@@ -48,6 +48,8 @@ CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
 NOTABLE_DELAY_S: Final = 2.0  # A request calls `on_delay` if it gets through after this long of repeats.
+SMALL_REQUEST_BYTES: Final = 4_096  # The time that a larger request takes says little about the latency.
+LARGE_BODY_BYTES: Final = 32_768  # On a slow link, a larger request or response also delays the parallel requests.
 LIMIT_WAIT_S: Final = 12.0  # Outlasts a limit of 6 requests a minute. See `Session.grant_wait_for_limit`.
 NO_WAITS_S: Final = 120.0  # After a wait fails, no request waits for this long, so a filter causes few delays.
 LIMIT_STATUSES: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
@@ -168,6 +170,8 @@ class Session:
     # A step is an index into EXTRA_TIMEOUTS_S. Each kind of request has its own, because a gateway may hold only that
     # kind. A request uses the higher of its kind's step and the shared step. A quick response resets both.
     timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
+    # Gets the times of a small request and of its response, by `system.uptime_s`, and the wait of a long poll.
+    on_latency: Callable[[float, float, float], object] = lambda _requested_s, _received_s, _wait_s: None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     has_hidden_limit = False  # Whether a repeat got through after a refusal or a closed connection.
     _wait_failed_s = -math.inf  # When a wait for a limit last failed.
@@ -251,6 +255,7 @@ class HttpClient:
         self.max_extra_s = math.inf  # Limits EXTRA_TIMEOUTS_S.
         self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
+        self.wait_share = 1.0  # How much of a long poll's wait extends the timeout.
         self.flow = ""  # Separates the timeouts of POST requests with the same path.
         self.on_activity: Callable[[], object] = lambda: None  # Called for each part of a response, and each timeout.
         self.on_delay: Callable[[Unreachable], object] = lambda _: None  # Gets the last refusal of a delayed request.
@@ -261,6 +266,7 @@ class HttpClient:
         self._is_long_poll = self._is_throttled = False
         self._started_s = 0.0  # The start of the latest request.
         self._answered_s = -math.inf
+        self._large_until_s = -math.inf  # When the latest large body ended, by `system.uptime_s`. Infinite until then.
         _clients[self] = None
 
     def close(self) -> None:
@@ -379,6 +385,8 @@ class HttpClient:
             self.connection.aborted = aborted = threading.Event()
             try:
                 self._is_long_poll, self._started_s = wait_s > 0, time.monotonic()
+                if len(body or b"") > LARGE_BODY_BYTES:
+                    self._large_until_s = math.inf
                 while True:
                     try:
                         response = self._try_addresses(method, url, path, body, headers, wait_s)
@@ -393,7 +401,7 @@ class HttpClient:
                         late_refusal = error if time.monotonic() >= refused_s + NOTABLE_DELAY_S else None
                         lost = lost if _may_be_limit(error) else error
             finally:
-                self._is_long_poll = False
+                self._is_long_poll, self._large_until_s = False, min(self._large_until_s, system.uptime_s())
         self.session.has_hidden_limit |= lost is not None
         if late_refusal:  # Only the response shows that the refusals were not an outage.
             self.on_delay(late_refusal)
@@ -478,7 +486,7 @@ class HttpClient:
         try:
             self.connection.preferred = self.session.last_response.working_address
             opened, requested_s = self.connection.open(url), system.uptime_s()
-            usual_s = min(RESPONSE_TIMEOUT_S + wait_s + self.upload_s, self.max_timeout_s)
+            usual_s = min(RESPONSE_TIMEOUT_S + wait_s * self.wait_share + self.upload_s, self.max_timeout_s)
             extra_s = partial(self._read_extra_s, steps)
             if sys.platform == "win32":  # See `Connection._open_socket`.
                 opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s + extra_s())
@@ -497,7 +505,7 @@ class HttpClient:
                         part := response.read1(1 << 16)
                     ):
                         raw += part
-                        self.on_activity()
+                        self._on_part(len(raw))
                         arriving_s = time.monotonic() - body_started_s
                         # The service's problem documents are short.
                         on_progress(0 if is_problem or len(raw) > credit_bytes else len(part))
@@ -518,14 +526,23 @@ class HttpClient:
             if arriving_s >= SLOW_BODY_S and len(raw) > credit_bytes:
                 raise responses.foreign_response(HTTPStatus.OK) from None
             if arriving_s >= SLOW_BODY_S and len(raw) <= self.max_response_bytes:
-                problem = (
-                    f"the link is too slow: a response ended after {len(raw) / 1_000:.0f} kB in {arriving_s:.0f} s"
-                )
-                advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
-                raise RequestLost(problem, advice=advice, code="link_too_slow") from None
+                raise _slow_link_error(len(raw), arriving_s) from None
             raise network_error(target.hostname, error, is_connected=opened is not None, scheme=target.scheme) from None
         self._record_wait(steps, received_s - requested_s, usual_s, is_long_poll=wait_s > 0)
+        if is_success and len(body or b"") <= SMALL_REQUEST_BYTES and self._was_undisturbed(requested_s):
+            self.session.on_latency(requested_s, received_s, wait_s)
         return self._on_response(method, parsed, self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s))
+
+    def _on_part(self, received_bytes: int) -> None:
+        if received_bytes > LARGE_BODY_BYTES:
+            self._large_until_s = math.inf
+        self.on_activity()
+
+    def _was_undisturbed(self, requested_s: float) -> bool:
+        """Whether neither a suspension nor one of the session's large bodies can have delayed the request."""
+        clients = [each for reference in _clients.keyrefs() if (each := reference()) and each.session is self.session]
+        has_shared_link = any(each._large_until_s >= requested_s for each in clients)  # noqa: SLF001
+        return not (self.connection.was_suspended or has_shared_link)
 
     def _record_wait(self, steps: dict[str, int], waited_s: float, usual_s: float, *, is_long_poll: bool) -> None:
         for kind in steps if waited_s < usual_s else ():
@@ -576,6 +593,12 @@ class HttpClient:
 
 _clients: Final = WeakKeyDictionary[HttpClient, None]()  # A WeakSet cannot be listed while another thread adds to it.
 system.register_at_fork(after_in_child=HttpClient.after_fork)
+
+
+def _slow_link_error(received_bytes: int, arriving_s: float) -> RequestLost:
+    problem = f"the link is too slow: a response ended after {received_bytes / 1_000:.0f} kB in {arriving_s:.0f} s"
+    advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
+    return RequestLost(problem, advice=advice, code="link_too_slow")
 
 
 def _may_be_limit(outcome: object) -> bool:

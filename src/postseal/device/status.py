@@ -1,5 +1,6 @@
 """The status of a device: the stored conditions that still apply, and the conditions that follow from its state."""
 
+import math
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,6 +12,7 @@ from typing import Final
 import msgspec
 
 from postseal.device import system
+from postseal.device.claims import DELAY_SHOWN_S
 from postseal.device.database import disk_full
 from postseal.device.handling import check_handlers
 from postseal.device.home import (
@@ -18,6 +20,7 @@ from postseal.device.home import (
     SPACE_ADVICE,
     UPKEEP_SUBJECTS,
     Condition,
+    Conditions,
     FileLock,
     Home,
     condition_log,
@@ -51,6 +54,11 @@ INTERRUPTED_ADVICE: Final = (
 ROOM_ADVICE: Final = "The disk has room again. Check the status after the next `sync` or `receive`."
 RECENT_S: Final = 120  # If an exited process reported a failure longer ago than this, the status shows its age.
 MAX_SKEW_S: Final = 10
+LATENCY: Final = "latency"  # The subject of slow responses.
+SLOW_RESPONSE_S: Final = 5.0
+SLOW_ADVICE: Final = (
+    "If this persists, look for a gateway's rate limit that queues requests, a slow link, or an overloaded service."
+)
 LOG_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an idle device.
 # The sender, the repair and the receiver log these when they arise. Each later process would repeat the line.
 LOGGED_CODES: Final = ("events_rejected", "database_repaired", "handler_died", OutboxFull.code)
@@ -86,6 +94,31 @@ class StatusLog:
         for key, condition in found.items():
             if key not in earlier and not conditions.is_closed:
                 condition_log.warning("%s", str(condition), extra={"subject": condition.subject})
+
+
+class Latency:
+    """The condition `responses_slow`. No request fails, so nothing else would show the delay.
+
+    Two slow responses in a row report it. Two quick ones clear it, because an empty queue admits one request at once.
+    """
+
+    def __init__(self, conditions: Conditions) -> None:
+        self._conditions, self._was_quick = conditions, False
+        self._slow_since_s = math.inf  # When the first of the current series of slow responses arrived.
+        self._shown_until_s = -math.inf
+
+    def on_response(self, requested_s: float, received_s: float, wait_s: float) -> None:
+        """Judge the response to a small request. A long poll that ends within its wait may have been slow or quick."""
+        if received_s - requested_s > SLOW_RESPONSE_S + wait_s:
+            self._slow_since_s, self._was_quick = min(self._slow_since_s, received_s), False
+            if requested_s >= self._slow_since_s:  # A single stall delays all parallel requests.
+                self._shown_until_s = received_s + DELAY_SHOWN_S
+                text = f"events and commands can be late: small requests take over {SLOW_RESPONSE_S:.0f} s"
+                self._conditions.report(LATENCY, "responses_slow", text, SLOW_ADVICE)
+        elif received_s - requested_s <= SLOW_RESPONSE_S:
+            if self._was_quick and received_s >= self._shown_until_s:
+                self._conditions.clear(LATENCY, "small requests get quick responses again")
+            self._slow_since_s, self._was_quick = math.inf, True
 
 
 def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = False) -> Status:

@@ -17,7 +17,7 @@ from postseal.device.receive import Receiver
 from postseal.device.report import Reporter
 from postseal.device.results import Results
 from postseal.device.sender import SyncReport
-from postseal.device.status import StatusLog
+from postseal.device.status import Latency, StatusLog
 from postseal.device.store import Store
 from postseal.device.sync import Syncer
 from postseal.device.system import is_running, start_timer
@@ -50,6 +50,7 @@ class Workers:
         with suppress(DeviceError):  # The first request reports it.
             identity = read_identity(store)
         self.session = session = StoredSession(home, store, keys, identity)
+        session.on_latency = Latency(home.conditions).on_response
         connect, self._uses_nats = partial(HttpClient, session), bool(nats)
         if nats:
             from postseal.device.nats import Fallback, NatsClient  # noqa: PLC0415 - asyncio slows the start
