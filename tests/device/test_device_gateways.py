@@ -39,12 +39,21 @@ def read_number(plane: Plane) -> list[tuple[int]]:
 
 
 def stop_long_poll(plane: Plane, code: str, stop_signal: int) -> tuple[int, int]:
-    """Signal a program during its first claim. Return its exit code, and how far it then raised the claim number."""
-    earlier = read_number(plane)
-    with subprocess.Popen([sys.executable, "-c", code]) as running:
-        until(lambda: read_number(plane) != earlier)
-        [[number]] = read_number(plane)
-        running.send_signal(stop_signal)
+    """Signal a program during its first long poll. Return its exit code, and how far the claim number rose."""
+    print_number = """
+from postseal.device.claims import Claims
+def post(claims, path, document, wait_s=0, http=None, original=Claims.post):
+    if wait_s:
+        print(document["number"], flush=True)
+    return original(claims, path, document, wait_s, http)
+Claims.post = post
+"""
+    with subprocess.Popen([sys.executable, "-c", print_number + code], stdout=subprocess.PIPE) as running:
+        try:
+            number = int(running.stdout.readline())
+            until(lambda: read_number(plane) == [(number,)])
+        finally:
+            running.send_signal(stop_signal)
     return running.returncode, read_number(plane)[0][0] - number
 
 
