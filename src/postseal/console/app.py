@@ -205,9 +205,8 @@ class Console:
         cookie = _cookie(request)
         visit = replace(visit, grant=await self._find_session(request, cookie))
         await visit.authorise()
-        form = _decode_with_token(body, cookie)
-        await self._sessions.record_form(visit.grant, cookie, body)
-        return replace(visit, form=form)
+        record_form = partial(self._sessions.record_form, visit.grant, cookie, body)
+        return replace(visit, form=_decode_with_token(body, cookie), record_form=record_form)
 
     async def _sign_in(self, request: Request) -> Response:
         if request.scope["method"] != "POST":
@@ -273,7 +272,8 @@ def _decode_with_token(body: bytes, cookie: str) -> dict[str, str]:
     """Decode a form, and require the session's CSRF token in it."""
     form = _decode(body)
     if not hmac.compare_digest(form.get("csrf", "").encode(), csrf_token(cookie).encode()):
-        raise Refused(Reason.ROLE_FORBIDDEN, "the form belongs to another session: reload the page")
+        advice = "check whether its change was made, and open the form again"
+        raise Refused(Reason.ROLE_FORBIDDEN, f"the form belongs to another session: {advice}")
     return form
 
 

@@ -214,8 +214,14 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
             if preview.get("count") == 0:
                 return Page("form.html", **form, question="Nothing matches these filters.")
             return Page("form.html", **form, question=render(operation.confirm, preview), digest=digest)
-        if not (is_read or is_submitted):
-            return Page("form.html", **form)
+    except Refused as error:
+        return Page("form.html", error.reason, **form, error=error.detail)
+
+    if visit.record_form:
+        await visit.record_form()  # Its refusal shows no form, because another click would repeat the change.
+    elif not is_read:
+        return Page("form.html", **form)
+    try:
         result = _shown_part(operation, await visit.run(operation, request))
     except Refused as error:
         return Page("form.html", error.reason, **form, error=error.detail)

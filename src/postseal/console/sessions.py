@@ -70,7 +70,7 @@ VALUES (%(hash)s, %(is_link)s, %(tenant)s, %(account)s, %(may_write)s, %(may_rea
 """
 DELETE: LiteralString = "DELETE FROM console_sessions WHERE secret_hash = %s"
 RECORD_FORM: LiteralString = """
-UPDATE console_sessions SET submitted_forms = (%(digest)s::bytea || submitted_forms)[:50]
+UPDATE console_sessions SET submitted_forms = submitted_forms || %(digest)s::bytea
 WHERE secret_hash = %(hash)s AND %(digest)s <> ALL (submitted_forms)
 """
 FIND: LiteralString = """
@@ -78,7 +78,7 @@ SELECT hash, is_link, tenant, account, may_write, may_read_payloads, encrypted_c
        CASE WHEN tenant IS NOT NULL THEN ARRAY(SELECT project FROM projects p WHERE p.tenant = s.tenant) END
 FROM unnest(%s::text[]) AS wanted (hash)
 CROSS JOIN LATERAL (SELECT * FROM console_sessions WHERE secret_hash = decode(hash, 'hex') LIMIT 1) AS s
-WHERE now() < expires_at
+WHERE now() < expires_at AND cardinality(submitted_forms) < 1000 -- A session must remember all of its forms.
 """
 
 
@@ -166,7 +166,7 @@ class Sessions:
         )
 
     async def record_form(self, grant: Grant, cookie: str, body: bytes) -> None:
-        """Record a form before its operation runs. Raises `conflict` if it is one of the session's last 50 forms.
+        """Record a form before its operation runs. Raises `conflict` if the session has submitted it before.
 
         A browser repeats a POST by itself if the connection closes before the response. Each rendered form has a random
         `nonce`, so equal bodies are always the same submission.

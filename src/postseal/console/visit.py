@@ -78,6 +78,8 @@ class Visit:
     query: Mapping[str, str]
     form: Mapping[str, str] | None
     """None unless the request is a POST."""
+    record_form: Callable[[], Awaitable[None]] | None = None
+    """`Sessions.record_form` for the POST."""
     warnings: set[str] = field(default_factory=set[str])
     """Collects the warnings of the operations that have run."""
 

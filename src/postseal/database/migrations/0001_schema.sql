@@ -1002,7 +1002,7 @@ CREATE TABLE console_sessions (
     -- The operator's credential. Its encryption key is derived from the session's cookie, which is not stored.
     encrypted_credential bytea,
     expires_at           timestamptz NOT NULL,
-    -- The digests of the latest submitted forms. A repeated submission is refused.
+    -- The digests of the forms whose operations have started. A repeated submission is refused.
     submitted_forms      bytea[] NOT NULL DEFAULT '{}'
 );
 GRANT SELECT, INSERT, UPDATE (submitted_forms), DELETE ON console_sessions TO {prefix}_admin;
