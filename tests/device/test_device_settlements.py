@@ -12,7 +12,7 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, set_url
 
-from postseal.device import Device, Unreachable, claims, http, receive, settlements
+from postseal.device import Command, Device, Unreachable, background, claims, http, receive, settlements
 from postseal.device.system import uptime_s
 from until import WAIT_LIMIT_S
 
@@ -47,6 +47,21 @@ def test_the_next_run_settles_before_it_claims(plane: Plane, home: Path, opened:
     assert (device := opened(home)).receive(print).handled == 1
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,), (1,)]
     assert (device.status().conditions, (home / "settlements").exists()) == ([], False)
+
+
+@pytest.mark.parametrize("head_start_s", [0.0, WAIT_LIMIT_S])
+def test_a_short_connected_block_settles_and_then_gets_the_next_command(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, head_start_s: float
+):
+    """Regression: the block's only claim skipped the project whose thread repeated the settlement."""
+    monkeypatch.setattr(receive, "HEAD_START_S", head_start_s)
+    for name in ("SHUTDOWN_GRACE_S", "FIRST_CLAIM_WAIT_S"):
+        monkeypatch.setattr(background, name, WAIT_LIMIT_S)
+    fail_to_settle(plane, home)
+    handled = list[Command]()
+    with opened(home).connected(handled.append):
+        pass
+    assert [command.sequence for command in handled] == [2]
 
 
 def test_a_process_does_not_add_its_own_stored_settlements(plane: Plane, device: Device):
@@ -122,5 +137,5 @@ def test_a_claim_does_not_overtake_the_retry_of_a_settlement(
     monkeypatch.setattr(
         receiver._claims, "claim", lambda *_: unconfirmed.append(bool(receiver._settlements.unconfirmed))
     )
-    receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
+    receiver.receive(print, wait_s=1, stop=threading.Event(), in_threads=True)
     assert unconfirmed == [False]
