@@ -148,7 +148,7 @@ def test_a_single_run_mentions_slow_responses_and_succeeds(
     monkeypatch.setattr("postseal.device.connection.SUSPENSION_S", 600.0)
     device("send", "heartbeat", HEARTBEAT)
     ran = device(command)
-    assert (ran.code, "small requests take over" in ran.err + caplog.text) == (0, True)
+    assert (ran.code, "small requests take more than" in ran.err + caplog.text) == (0, True)
 
 
 def test_receive_succeeds_if_a_running_sync_has_yet_to_send_a_result(

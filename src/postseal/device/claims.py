@@ -107,7 +107,7 @@ class Download:
 
 
 class Delay:
-    """The condition `commands_delayed`. No call fails in these cases, so nothing else would show them.
+    """The condition `commands_delayed`. Repeats and short polls fail no call, so nothing else would show them.
 
     The receiver's connection refers to this object. A reference to the receiver would keep a dropped Device open.
     """

@@ -170,7 +170,7 @@ class Session:
     # A step is an index into EXTRA_TIMEOUTS_S. Each kind of request has its own, because a gateway may hold only that
     # kind. A request uses the higher of its kind's step and the shared step. A quick response resets both.
     timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
-    # Gets the times of a small request and of its response, by `system.uptime_s`, and the wait of a long poll.
+    # Called after a small request with its start and its response's arrival, by `uptime_s`, and a long poll's wait.
     on_latency: Callable[[float, float, float], object] = lambda _requested_s, _received_s, _wait_s: None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     has_hidden_limit = False  # Whether a repeat got through after a refusal or a closed connection.
@@ -266,7 +266,7 @@ class HttpClient:
         self._is_long_poll = self._is_throttled = False
         self._started_s = 0.0  # The start of the latest request.
         self._answered_s = -math.inf
-        self._large_until_s = -math.inf  # When the latest large body ended, by `system.uptime_s`. Infinite until then.
+        self._large_until_s = -math.inf  # When the latest large body ended, by `uptime_s`. Infinite in transit.
         _clients[self] = None
 
     def close(self) -> None:

@@ -3,7 +3,7 @@
 A settlement counts even after its lease has run out, until a claim takes the command again. Claims therefore leave out
 a project whose unconfirmed settlement is that late, until `Claims.is_hopeless` gives the settlement up.
 Each project has its own requests, because a firewall may drop those of a single project.
-Between calls, a file passes the unconfirmed settlements to the next receiver. Losing that file costs only an attempt.
+A file passes the unconfirmed settlements to the next receiver. If that file is lost, each command loses one attempt.
 """
 
 import hashlib
@@ -88,7 +88,7 @@ class Settlements:
                 )
 
     def _hash(self, body: bytes) -> bytes:
-        """Detect damage, and an enrolment for another device or tenant, which changes the credential."""
+        """Hash the body with the credential, so that neither a damaged file nor another enrolment's file matches."""
         _, credential = self._http.session.endpoint()
         return hashlib.sha256(f"{credential} ".encode() + body).digest()
 

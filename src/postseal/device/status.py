@@ -99,7 +99,8 @@ class StatusLog:
 class Latency:
     """The condition `responses_slow`. No request fails, so nothing else would show the delay.
 
-    Two slow responses in a row report it. Two quick ones clear it, because an empty queue admits one request at once.
+    Two slow responses in a row report the condition, and two quick responses in a row clear it.
+    One quick response is not enough, because a gateway's empty queue admits one request at once.
     """
 
     def __init__(self, conditions: Conditions) -> None:
@@ -113,7 +114,7 @@ class Latency:
             self._slow_since_s, self._was_quick = min(self._slow_since_s, received_s), False
             if requested_s >= self._slow_since_s:  # A single stall delays all parallel requests.
                 self._shown_until_s = received_s + DELAY_SHOWN_S
-                text = f"events and commands can be late: small requests take over {SLOW_RESPONSE_S:.0f} s"
+                text = f"events and commands can be late: small requests take more than {SLOW_RESPONSE_S:.0f} s"
                 self._conditions.report(LATENCY, "responses_slow", text, SLOW_ADVICE)
         elif received_s - requested_s <= SLOW_RESPONSE_S:
             if self._was_quick and received_s >= self._shown_until_s:
