@@ -384,6 +384,12 @@ def test_a_failing_wait_is_retried_and_prints_the_command(cli: Cli, url: str, se
     assert "do not repeat it" in ran.err
 
 
+def test_a_failed_wait_does_not_advise_a_second_command(cli: Cli, url: str, send: tuple[str, ...]) -> None:
+    with proxy(url, lambda request: None if request.startswith(b"POST") else b"") as failing:
+        ran = cli(*send, "--wait", 1, "--url", failing)
+    assert ("Only the wait failed" in ran.err, "Try again" in ran.err) == (True, False)
+
+
 def test_an_interrupted_wait_prints_the_command(
     remote: Cli, send: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -56,8 +56,9 @@ def test_an_unknown_outcome_names_the_way_to_avoid_a_second_command(plane: Plane
         with pytest.raises(Unavailable, match=r"gateway or proxy.* idempotency_key='[0-9a-f-]{36}'"):
             commands.call("sensor", "heartbeat", beat(1))
         lost = b"GET"
-        with pytest.raises(Unavailable, match=r"do not send it again: call result\('[0-9a-f-]{36}'\)"):
+        with pytest.raises(Unavailable, match=r"do not send it again: call result\('[0-9a-f-]{36}'\)") as failed:
             commands.call("sensor", "heartbeat", beat(1))
+        assert "Try again" not in str(failed.value)
         for key in ("", "a\nb"):
             with pytest.raises(ValueError, match="idempotency key is malformed"):
                 commands.send("sensor", "heartbeat", beat(1), idempotency_key=key)

@@ -14,7 +14,16 @@ from msgspec.json import encode
 
 from postseal.consumer.transport import Transport, cancellation, log, run_in_thread
 from postseal.device.failover import LastResponse
-from postseal.errors import PATTERNS, PostsealError, Reason, Refused, Unavailable, require_seconds, require_type
+from postseal.errors import (
+    PATTERNS,
+    TRY_AGAIN,
+    PostsealError,
+    Reason,
+    Refused,
+    Unavailable,
+    require_seconds,
+    require_type,
+)
 from postseal.sensitive import hides_locals
 from postseal.wire.envelope import MAX_ENQUEUE_BYTES
 from postseal.wire.payload import IDEMPOTENCY_KEY
@@ -179,7 +188,7 @@ class Commands:
         try:
             return self.result(command, wait_s=wait_s)
         except Unavailable as error:
-            raise Unavailable(f"{advice} {error}") from None
+            raise Unavailable(f"{advice} {error}".replace(TRY_AGAIN, "")) from None
         except Refused as error:
             if error.reason == Reason.NOT_FOUND:
                 lost = "The service has lost the command, probably in a failover or a restore."

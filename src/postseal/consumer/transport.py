@@ -26,6 +26,7 @@ from postseal.device.responses import Response
 from postseal.errors import (
     INVALID_JSON,
     RETRIES,
+    TRY_AGAIN,
     Reason,
     Refused,
     RequestLost,
@@ -207,7 +208,7 @@ class Transport:
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
-                    advice = f"{advice} {doubt}" if doubt else f"Try again. {advice}"
+                    advice = f"{advice} {doubt}" if doubt else TRY_AGAIN + advice
                     raise Unavailable(f"{error.problem}. {advice}", is_fenced=is_fenced) from None
                 log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
