@@ -90,6 +90,17 @@ def test_strangers_cannot_take_the_connections_of_a_known_session(site: ConsoleS
         assert visitor.get(tenant.base + "audit").status == 200
 
 
+@pytest.mark.parametrize("has_all_tenants", [False, True])
+def test_strangers_cannot_block_a_change(site: ConsoleSite, tenant: Tenant, has_all_tenants: bool):
+    link = site.link(None if has_all_tenants else tenant.name)
+    with ExitStack() as stack:
+        for _ in range(POOL_SIZE // TENANT_SHARES):
+            stack.enter_context(
+                site.portal.wrap_async_context_manager(site.service.admin._shares.permit(UNKNOWN_TENANT))
+            )
+        assert site.sign_in(link).post(tenant.base + RETIRE).status == 200
+
+
 def test_signing_out_ends_a_copied_cookie(site: ConsoleSite):
     visitor = site.sign_in()
     assert visitor.post("/sign-out", csrf="").status == 403
@@ -167,6 +178,13 @@ def test_a_form_that_ran_no_operation_can_be_reloaded(site: ConsoleSite, tenant:
     for name, status in (("credentials.create_credential", 400), ("dead_letters.dismiss_all", 200)):
         replies = [visitor.post(f"{tenant.base}operations/{name}", nonce="same") for _ in range(2)]
         assert [reply.status for reply in replies] == [status, status]
+
+
+def test_a_posted_read_is_not_recorded(site: ConsoleSite, tenant: Tenant):
+    visitor = site.sign_in(site.link(tenant.name, read_only=True))
+    path = tenant.base + "operations/destinations.list_destinations"
+    assert [visitor.post(path, nonce="same").status for _ in range(2)] == [200, 200]
+    assert tenant.sql("SELECT submitted_forms FROM console_sessions WHERE tenant = %s") == [[]]
 
 
 def test_a_foreign_form_uses_no_permits(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):

@@ -217,10 +217,11 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     except Refused as error:
         return Page("form.html", error.reason, **form, error=error.detail)
 
-    if visit.record_form:
-        await visit.record_form()  # Its refusal shows no form, because another click would repeat the change.
-    elif not is_read:
-        return Page("form.html", **form)
+    if not is_read:
+        if visit.record_form is None:
+            return Page("form.html", **form)
+        # Outside `try`, so that a repeated submission gets no new form. One more click would run the change again.
+        await visit.record_form()
     try:
         result = _shown_part(operation, await visit.run(operation, request))
     except Refused as error:

@@ -78,7 +78,8 @@ SELECT hash, is_link, tenant, account, may_write, may_read_payloads, encrypted_c
        CASE WHEN tenant IS NOT NULL THEN ARRAY(SELECT project FROM projects p WHERE p.tenant = s.tenant) END
 FROM unnest(%s::text[]) AS wanted (hash)
 CROSS JOIN LATERAL (SELECT * FROM console_sessions WHERE secret_hash = decode(hash, 'hex') LIMIT 1) AS s
-WHERE now() < expires_at AND cardinality(submitted_forms) < 1000 -- A session must remember all of its forms.
+WHERE now() < expires_at
+  AND cardinality(submitted_forms) < 1000 -- A full session ends, because a forgotten form could run again.
 """
 
 
@@ -131,7 +132,7 @@ class Sessions:
                 raise Refused(Reason.UNAUTHENTICATED, LINK_ENDED)
             await _start(connection, cookie, grant)
 
-        await self._database.transact(use_link, tenant=grant.tenant or UNKNOWN_TENANT)
+        await self._database.transact(use_link, tenant=grant.tenant)
         return cookie
 
     async def start_with_credential(
@@ -177,7 +178,7 @@ class Sessions:
             if not (await connection.execute(RECORD_FORM, values)).rowcount:
                 raise Refused(Reason.CONFLICT, FORM_REPEATED)
 
-        await self._database.transact(record, tenant=grant.tenant or UNKNOWN_TENANT)
+        await self._database.transact(record, tenant=grant.tenant)
 
     async def end(self, cookie: str) -> None:
         """Delete a session."""

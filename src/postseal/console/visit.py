@@ -79,7 +79,7 @@ class Visit:
     form: Mapping[str, str] | None
     """None unless the request is a POST."""
     record_form: Callable[[], Awaitable[None]] | None = None
-    """`Sessions.record_form` for the POST."""
+    """Calls `Sessions.record_form` for this request. None unless the request is a POST."""
     warnings: set[str] = field(default_factory=set[str])
     """Collects the warnings of the operations that have run."""
 
