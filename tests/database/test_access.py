@@ -196,6 +196,13 @@ async def test_a_pooler_that_replaces_the_login_is_refused(shared_access: Access
             await connect(shared_access.of(part), prepare=False)
 
 
+def test_a_proxy_may_rename_an_owner_without_a_password(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the empty password made the owner look like one of the service's roles."""
+    monkeypatch.setattr(session, "_conninfo_of", lambda *_: shared_access.owner)
+    with connect_at_startup(conninfo_for("host=127.0.0.1 user=deploy.project password=''")) as connection:
+        assert connection.info.user == conninfo_to_dict(shared_access.owner)["user"]
+
+
 @pytest.mark.parametrize(
     ("refusal", "advice"),
     [

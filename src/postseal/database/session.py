@@ -120,12 +120,17 @@ class NotConnected(psycopg.OperationalError):
         self.has_wrong_password = has_wrong_password
 
 
+def _find_roles_file(conninfo: str) -> str | None:
+    """Return the roles file of a service's role, or None for the owner. See `conninfo_for`."""
+    parameters = conninfo_to_dict(conninfo)
+    return str(parameters["passfile"]) if parameters.get("password") == "" and parameters.get("passfile") else None
+
+
 def is_password_refused(conninfo: str, error: psycopg.OperationalError) -> bool:
     """Whether a login failed because the roles file did not supply the right password."""
     if isinstance(error, NotConnected):
         return error.has_wrong_password
-    uses_roles_file = conninfo_to_dict(conninfo).get("password") == ""  # See `conninfo_for`.
-    return uses_roles_file and bool(re.search(WRONG_PASSWORD, str(error)))
+    return bool(_find_roles_file(conninfo) and re.search(WRONG_PASSWORD, str(error)))
 
 
 def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str:
@@ -148,13 +153,12 @@ def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str
 
 def _find_roles_file_fault(conninfo: str) -> str | None:
     """Return why libpq would ignore the login's existing roles file, and the remedy."""
-    parameters = conninfo_to_dict(conninfo)
-    if parameters.get("password") != "" or not (file := parameters.get("passfile")):
+    if not (file := _find_roles_file(conninfo)):
         return None
     with suppress(OSError):
-        if (mode := Path(str(file)).stat().st_mode & 0o777) & 0o077:
+        if (mode := Path(file).stat().st_mode & 0o777) & 0o077:
             return f"The roles file {file} has mode {mode:o}, so it is ignored. Run chmod 600 on it"
-        if not os.access(str(file), os.R_OK):
+        if not os.access(file, os.R_OK):
             return f"The roles file {file} is not readable. Change its owner to the user that runs postseal"
     return None
 
@@ -186,8 +190,7 @@ def require_target(conninfo: str, info: psycopg.ConnectionInfo, set_up: TupleRow
 
 def require_login(conninfo: str, login: str) -> None:
     """Raise psycopg.OperationalError if a pooler replaced a service's role. The other login may be more privileged."""
-    parameters = conninfo_to_dict(conninfo)
-    if parameters.get("password") == "" and login != (role := parameters.get("user", login)):  # See `conninfo_for`.
+    if _find_roles_file(conninfo) and login != (role := conninfo_to_dict(conninfo).get("user", login)):
         raise psycopg.OperationalError(
             f"the service's sessions run as {login!r} instead of {role!r}: "
             "remove `user=` from the database's entry in the pooler's configuration"
@@ -435,7 +438,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         try:
             arrays.register(connection)
             await connection._set_up(conninfo)  # noqa: SLF001 - the same class
-            require_login(conninfo, connection._login)  # noqa: SLF001 - after `_set_up`, which must see each promotion
+            # Check the login last, so that `_set_up` notices a promotion even on a server with the wrong login.
+            require_login(conninfo, connection._login)  # noqa: SLF001 - the same class
         except BaseException:
             await connection.close()
             raise
