@@ -88,7 +88,7 @@ BEGIN
     IF EXISTS (SELECT FROM postseal.fences WHERE tenant = wanted_tenant) THEN
         RAISE object_in_use
             USING MESSAGE = 'the tenant is moving, has moved to another cell, is being deleted, or was deleted',
-                  HINT = 'Retry the transaction during a move. After the move, connect to the tenant''s new cell.';
+                  HINT = 'Retry later if the tenant is moving. If it has moved, connect to its new cell.';
     END IF;
     RETURN true;
 END $$;
