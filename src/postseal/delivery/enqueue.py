@@ -303,7 +303,7 @@ class Outbox:
 
         batch = await self.database.transact(relay, tenant=tenant)
         if batch.signing_failure:
-            raise SigningFailed(batch.signing_failure, _NO_KEY)
+            raise SigningFailed(batch.signing_failure, batch.signing_advice)
         return batch.locked.names.keys()
 
     async def check_broadcast(
@@ -434,6 +434,11 @@ class _Batch:
     """Streams and replace keys of queued deliveries. A full destination accepts their replacements."""
     replacing: dict[QueueKey, str] = dataclasses.field(default_factory=dict[QueueKey, str])
     """The replace keys of all deliveries that this transaction has inserted."""
+
+    @property
+    def signing_advice(self) -> str:
+        """The cause of `signing_failure`, and its fix."""
+        return _UNUSABLE_KEY if self.locked.signing_key else _NO_KEY
 
     async def enqueue(
         self, connection: Connection, items: Sequence[Item], *, is_broadcast: bool = False
@@ -592,7 +597,7 @@ class _Batch:
             self.has_tried = True
             return None
         if self.signing_failure:
-            return NotEnqueued(delivery, self.signing_failure, _UNUSABLE_KEY if self.locked.signing_key else _NO_KEY)
+            return NotEnqueued(delivery, self.signing_failure, self.signing_advice)
         slow = "the batch took too long to check and sign; send the delivery again"
         return NotEnqueued(delivery, EnqueueCode.SIGNING_FAILED, _BEHIND if self.is_behind else slow, tried=False)
 
@@ -614,7 +619,7 @@ class _Batch:
             self.signing_failure = code
             if self.outbox.should_log(self.tenant, why):
                 _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
-        return NotEnqueued(delivery, self.signing_failure, _UNUSABLE_KEY if self.locked.signing_key else _NO_KEY)
+        return NotEnqueued(delivery, self.signing_failure, self.signing_advice)
 
 
 def _result(row: DeliveryRow | Existing, destination: str, key: str) -> Enqueued:

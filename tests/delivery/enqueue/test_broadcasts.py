@@ -35,6 +35,7 @@ from postseal.delivery.failover import begin_timeline
 from postseal.delivery.relay import Relay
 from postseal.errors import Reason, Unavailable
 from postseal.registry.operation import Operator
+from postseal.registry.signing_keys import PemFolder, SigningFailed
 from postseal.service.status import read_outbound_backlog
 from postseal.service.worker import composed_worker
 from postseal.settings import Settings
@@ -206,6 +207,13 @@ async def test_refusals_count_against_the_budget_of_a_transaction(
             assert owner.execute("SELECT FROM broadcast_results").rowcount == done
     await enqueued(outbox, delivery_request("a", idempotency_key="command-4"))
     assert keys(devices[0]) == ["command-3", "command-4"]
+
+
+@pytest.mark.usefixtures("devices")
+async def test_a_relay_without_the_key_file_advises_copying_it(outbox: Outbox, tmp_path: Path):
+    await send(outbox, "command-1")
+    with pytest.raises(SigningFailed, match="copy the active key's file"):
+        await replace(outbox, keys=PemFolder(tmp_path / "empty")).relay_broadcasts(TENANT, PROJECT)
 
 
 async def test_a_broadcast_beyond_the_budget_is_signed_later(
