@@ -87,6 +87,25 @@ def test_a_rejected_command_is_offered_for_dismissal(site: ConsoleSite, tenant: 
         assert "redrive" not in each.text
 
 
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_an_untrusted_command_has_one_remedy(site: ConsoleSite, tenant: Tenant, is_dead: bool):
+    """Sending a command again and also redriving it could run it twice."""
+    device = new_destination(site.access, "valve", tenant=tenant.name, mode="pull")
+    delivery = tenant.enqueue("valve")
+    if is_dead:
+        device.end(1, "dead", "untrusted", attempts=1)
+    else:
+        device.queued(1, "stage = 'retry', attempt = 1, code = 'untrusted'")
+        tenant.sql(
+            "INSERT INTO attempts (tenant, stream, sequence, attempt, ended_at, code)"
+            " VALUES (%s, %s, 1, 1, now(), 'untrusted')",
+            device.stream,
+        )
+    notice = site.sign_in().get(f"{tenant.base}deliveries/{delivery}").text.partition('class="halves"')[0]
+    assert notice.count("cancel the command and send it again") == 1
+    assert "Then redrive" not in notice
+
+
 def test_a_form_never_reads_a_file(site: ConsoleSite, tenant: Tenant, tmp_path: Path):
     """On the command line, this field is the name of a file."""
     visitor, path, file = site.sign_in(), tenant.base + "operations/kinds.put_kind", tmp_path / "note.json"

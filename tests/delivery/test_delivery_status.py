@@ -120,6 +120,25 @@ def test_a_released_attempt_is_shown_as_not_counting(access: Access):
         assert ("clock" in why.sentence) == (code is Code.STATUS_4XX)
 
 
+@pytest.mark.parametrize("delay_s", [0, 3_600])
+@pytest.mark.parametrize(
+    ("code", "advice"), [(Code.UNTRUSTED, "revoked, cancel the command and send it again"), (Code.DEFERRED, "own log")]
+)
+def test_a_failed_pull_is_shown_with_its_remedy_and_the_warning(access: Access, code: Code, advice: str, delay_s: int):
+    device = new_recipient(access, mode="pull")
+    [delivery] = device.publish()
+    device.settle(settled(device.lease(mode="pull"), Verdict.RETRY, code, delay_s=delay_s))
+    why = str(shown(device, delivery).why)
+    assert advice in why
+    assert "may have run" in why
+    device.make_due()
+    device.lease(mode="pull")
+    device.end_leases()
+    why = str(shown(device, delivery).why)
+    assert advice not in why  # The device may have accepted this attempt.
+    assert "may have run" in why
+
+
 def test_send_now_ends_the_hour_after_repeated_crashes(access: Access):
     device = new_recipient(access, mode="pull")
     [delivery] = device.publish(attempt_limit=100)

@@ -38,7 +38,7 @@ from postseal.registry.operation import (
     operation,
     record_event,
 )
-from postseal.rules.delivery import MAX_TRIES, Code
+from postseal.rules.delivery import ADVICE, MAX_TRIES, Code
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json
 from postseal.wire.payload import IDEMPOTENCY_KEY, describe_excess
@@ -371,12 +371,20 @@ def _explain(delivery: DeliveryDetails) -> Why | None:
         return Why(Wait.WAITS_FOR_DEVICE, f"The device has left this project. {advice}")
     if delivery.behind_sequence:
         return Why(Wait.WAITS_FOR_EARLIER, f"Waiting until sequence {delivery.behind_sequence} is settled.")
-    if delay := _explain_delay(delivery):
-        return delay
-    if delivery.mode == "pull":
-        sentence = f"Waiting for the device. {MAY_HAVE_RUN}" if is_claimed else "Waiting for the device to pull it."
-        return Why(Wait.WAITS_FOR_DEVICE, sentence)
-    return Why(Wait.WAITS_FOR_WORKER, "Waiting for a worker.")
+    if delivery.mode == "push":
+        return _explain_delay(delivery) or Why(Wait.WAITS_FOR_WORKER, "Waiting for a worker.")
+    why = _explain_delay(delivery) or Why(Wait.WAITS_FOR_DEVICE, "Waiting for the device to pull it.")
+    if _is_counted(delivery) and (advice := ADVICE.get(delivery.code or "")):
+        why.sentence += f" {advice.capitalize()}."
+    if is_claimed:
+        why.sentence += f" {MAY_HAVE_RUN}"
+    return why
+
+
+def _is_counted(delivery: DeliveryDetails) -> bool:
+    """Whether the latest attempt counts as failed with `code`. Otherwise `code` may belong to an earlier attempt."""
+    is_recorded = bool(delivery.attempts) and delivery.attempts[-1].attempt == delivery.attempt
+    return is_recorded or (delivery.mode == "pull" and delivery.code == Code.LEASE_EXPIRED)
 
 
 def _explain_delay(delivery: DeliveryDetails) -> Why | None:
@@ -386,8 +394,7 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
     # A new delivery also seems delayed if this clock is behind the database's, so each case needs a failure code.
     if due is not None and due.timestamp() > time.time():
         retry = f"the next attempt is due at {due:%Y-%m-%d %H:%M:%SZ}."
-        is_counted = delivery.attempts and delivery.attempts[-1].attempt == delivery.attempt
-        if code and (is_counted or (delivery.mode == "pull" and code == Code.LEASE_EXPIRED)):
+        if code and _is_counted(delivery):
             return Why(Wait.BACKING_OFF, f"Attempt {delivery.attempt} failed ({code}); {retry}")
         if last_code and delivery.destination_paused_until_ms is not None:
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({last_code}); {retry}")

@@ -62,8 +62,13 @@ ADVICE: Final[dict[str, str]] = {
     Code.ANSWER_INVALID: "the response is not valid HTTP: check the URL and the receiver's log",
     Code.ANSWER_TOO_LARGE: "the response is too large: check that the URL is the receiver's",
     Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
+    Code.DEFERRED: "the device postponed the command: see its own log",
+    Code.UNTRUSTED: (
+        "the device does not trust the signing key: if the key was revoked, cancel the command and send it again"
+    ),
+    Code.LEASE_EXPIRED: "the worker or the device crashed or hung during the attempt: see its log",
 }
-"""How an operator can fix a failed push."""
+"""How an operator can fix a failed attempt."""
 
 UNREACHABLE = {Code.DNS_FAILED, Code.ADDRESS_REFUSED, Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED}
 """Failures that the receiver, our network or our settings may have caused."""
