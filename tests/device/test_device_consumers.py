@@ -1,18 +1,22 @@
 """The consumer client behind proxies, and in forked processes."""
 
+import asyncio
 import re
+import socket
+import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from hostile import answer, between, forward, listening
+from hostile import answer, between, forward, listening, read_request
 from plane import PROJECT, Plane, beat, run_program, send
 
 from fleet import issue
 from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable
 from postseal.consumer import feed as feed_module
 from postseal.device import Device
+from until import until_async
 
 TIMEOUT = answer("504 Gateway Timeout", b"<html>")
 
@@ -172,6 +176,34 @@ def test_a_claim_that_arrives_after_its_retry_does_not_fence_the_reader(plane: P
     with proxy(plane, delay_claim) as url, Feed(url, secret, project=PROJECT, subscription="billing") as feed:
         assert forward(plane.url, delayed[0]).startswith(b"HTTP/1.1 200")
         assert next(feed).sequence == 1
+
+
+@pytest.mark.parametrize("is_long_poll", [True, False])
+def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(monkeypatch: pytest.MonkeyPatch, is_long_poll: bool):
+    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600)
+    held: list[socket.socket] = []
+
+    def hold(connection: socket.socket) -> None:
+        read_request(connection)
+        held.append(connection)
+
+    async def cancel(port: int) -> None:
+        async with AsyncCommands(f"http://127.0.0.1:{port}", "credential", PROJECT) as commands:
+            call = asyncio.create_task(commands.result("a") if is_long_poll else commands.send("sensor", "a"))
+            await until_async(lambda: bool(held))
+            [transport] = commands.blocking._transports
+            call.cancel()
+            await asyncio.wait([call])
+            if not is_long_poll:
+                held[0].sendall(TIMEOUT)
+            await until_async(lambda: all(thread.name != "postseal" for thread in threading.enumerate()))
+            assert transport.closed.is_set() == is_long_poll
+            assert commands.blocking._transports == commands.blocking._idle == ([] if is_long_poll else [transport])
+            if is_long_poll:
+                assert transport._client.session.last_response.broken_address is None
+
+    with listening(hold) as port:
+        asyncio.run(cancel(port))
 
 
 def test_both_command_clients_have_the_same_methods():

@@ -159,6 +159,7 @@ class Commands:
         )
         self._transports = [self._connect()]
         self._idle = list(self._transports)
+        self._polls: dict[threading.Event, Transport] = {}  # The long polls of asyncio calls, by `cancellation`.
         self._closed = threading.Event()
 
     def __enter__(self) -> Self:
@@ -170,7 +171,7 @@ class Commands:
     def close(self) -> None:
         """Close all connections. Calls in other threads raise Unavailable."""
         self._closed.set()
-        for transport in self._transports:
+        for transport in self._transports.copy():
             transport.close()
 
     def call(
@@ -332,10 +333,16 @@ class Commands:
             self._transports.append(transport := self._connect())
         if self._closed.is_set():  # `close` may have missed a new connection.
             transport.close()
+        if cancelled := cancellation.get() if arguments.get("wait_s") else None:
+            self._polls[cancelled] = transport
         try:
             return transport.call(method, path, schema, **arguments)
         finally:
-            self._idle.append(transport)
+            # Only one thread can pop the entry, so a cancellation never closes a connection that a write has reused.
+            if cancelled and not self._polls.pop(cancelled, None):
+                self._transports.remove(transport)
+            else:
+                self._idle.append(transport)
 
 
 def _path_of(command: str) -> str:
@@ -365,6 +372,8 @@ def _in_thread(
             return await run_in_thread(work)
         finally:
             cancelled.set()
+            if transport := self.blocking._polls.pop(cancelled, None):  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+                threading.Thread(target=transport.close, name="postseal", daemon=True).start()  # Closing can block.
 
     return run
 
@@ -372,7 +381,7 @@ def _in_thread(
 class AsyncCommands:
     """`Commands` for asyncio. Each running call uses a thread.
 
-    A cancelled call ends after its current request. That does not cancel its command.
+    Cancelling a call aborts its long poll, but lets any other request finish. That does not cancel its command.
     """
 
     @hides_locals

@@ -86,8 +86,11 @@ class Failover:
             self._connection.disconnect()
             self._connection.prefer(working)
 
-    def on_failure(self, error: BaseException, *, was_connected: bool) -> None:
+    def on_failure(self, error: BaseException, *, was_connected: bool, is_long_poll: bool = False) -> None:
         """Disconnect, and choose the next address."""
+        if is_long_poll and self._connection.aborted.is_set():  # The address is not at fault.
+            self._connection.disconnect()
+            return
         address, working = self._connection.address, self._last.working_address
         is_trusted = address == working and time.monotonic() - self._last.at_s < TRUST_ADDRESS_S
         self.has_stayed = _is_refusal(error) and is_trusted and not self.has_stayed

@@ -520,7 +520,7 @@ class HttpClient:
         except BaseException as error:
             self.failed_s, self._is_throttled = time.monotonic(), _may_be_limit(error)
             # This disconnects also after a signal, because the next request would read this request's response.
-            self.failover.on_failure(error, was_connected=opened is not None)
+            self.failover.on_failure(error, was_connected=opened is not None, is_long_poll=wait_s > 0)
             if not isinstance(error, OSError | http.client.HTTPException | ValueError) or system.is_interruption(error):
                 raise
             if arriving_s >= SLOW_BODY_S and len(raw) > credit_bytes:
