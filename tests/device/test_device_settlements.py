@@ -139,3 +139,17 @@ def test_a_claim_does_not_overtake_the_retry_of_a_settlement(
     )
     receiver.receive(print, wait_s=1, stop=threading.Event(), in_threads=True)
     assert unconfirmed == [False]
+
+
+def test_a_settlement_that_was_given_up_promises_no_retry(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    plane.deliver("sensor")
+    for ahead_s in (0, 100, 100):  # The last run follows a claim that worked after the end of the lease.
+        for module in (claims, receive, settlements):
+            monkeypatch.setattr(module, "uptime_s", lambda ahead_s=ahead_s: uptime_s() + ahead_s)
+        with Device(home) as run, refusing(plane, run, "502 No"), pytest.raises(Unreachable, match="cannot be settled"):
+            run.receive(print)
+    [condition] = opened(home).status().conditions
+    assert "retries" not in condition.advice
+    assert all(words in condition.advice for words in ("up to an hour", "`postseal delivery send-now`", "proxy"))

@@ -21,12 +21,16 @@ from postseal.device.home import IdentityChanged
 from postseal.device.http import HttpClient
 from postseal.device.responses import Response, advise_on_request
 from postseal.device.system import uptime_s
-from postseal.errors import DeviceError, RequestLost, Unreachable
+from postseal.errors import RETRIES, DeviceError, RequestLost, Unreachable
 from postseal.private_files import open_private
 
 SETTLE_PATH: Final = "/v1/deliveries/settle"
 MAX_SETTLEMENTS: Final = 100
 CLAIM_DELAY_S: Final = 15.0  # A claim that a gateway throttles may reach the service this late.
+GIVEN_UP_ADVICE: Final = (
+    "The service repeats the command after its lease, up to an hour later."
+    " An operator can end that wait with `postseal delivery send-now`."
+)
 
 Settlement = tuple[float, dict[str, object]]  # The end of the lease, and the item to send.
 
@@ -113,11 +117,14 @@ class Settlements:
                     count = max(1, count // 4)
                     self._claims.size = min(self._claims.size, count)
         except Unreachable as error:
+            hopeless = [each for each in left if self._claims.is_hopeless(error, each[0])]
             # The first settlement moves to the end, because a firewall may refuse only that one.
-            left = [each for each in (*left[1:], left[0]) if not self._claims.is_hopeless(error, each[0])]
+            left = [each for each in (*left[1:], left[0]) if each not in hopeless]
             if not isinstance(error, RequestLost):
                 raise
             advice = advise_on_request(error, f"POST {SETTLE_PATH}")
+            if hopeless:
+                advice = f"{GIVEN_UP_ADVICE} {advice.replace(RETRIES, 'If this persists,')}"
             raise RequestLost(f"a command cannot be settled: {error.problem}", advice=advice, code=error.code) from None
         finally:
             del self.unconfirmed[project]
