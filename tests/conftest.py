@@ -7,7 +7,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import lru_cache
 from pathlib import Path
 
@@ -125,11 +125,15 @@ def _quick_place() -> Path:
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """Remove the run's directory, and stop any server that a killed worker left."""
+    """Remove the run's directory, and stop the processes that a killed worker left."""
     if not hasattr(config, "workerinput"):
         root = Path(os.environ.pop(ROOT_VARIABLE))
         if (root / "home").exists() and server_lives(Home(root / "home")):
             start_or_join(root / "home", log=structlog.get_logger()).release()
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # The process has ended, or belongs to another user.
+                if f"{ROOT_VARIABLE}={root}".encode() in (process / "environ").read_bytes().split(b"\0"):
+                    os.kill(int(process.name), signal.SIGKILL)
         shutil.rmtree(root)
 
 
