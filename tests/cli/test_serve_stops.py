@@ -248,7 +248,7 @@ def test_killed_child_is_replaced_without_loss_or_duplicates(access: Access) -> 
     require_each_once(access, senders)
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(60, marks=[pytest.mark.soak, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("rounds", [1, pytest.param(60, marks=pytest.mark.soak)])
 def test_rolling_restart_loses_nothing(access: Access, rounds: int) -> None:
     """Clients only see closed connections: no partial response, no timeout and no 503."""
     devices = [enrol(access, f"device-{n}") for n in range(4)]

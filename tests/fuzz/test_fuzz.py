@@ -19,6 +19,8 @@ MAX_INPUT_BYTES = {"kind": 4096, "body": 8192}
 MAX_INPUT_S = 10
 """No input of at most 8 KiB may take longer, on a busy machine too."""
 SOAK_S = 50
+START_S = 1200
+"""Only a guard against hangs. Instrumenting the code takes minutes on a busy machine."""
 
 TOKENS = sorted(
     {
@@ -57,7 +59,7 @@ def test_corpus_inputs_pass_their_harness(name: str, file: Path):
 @pytest.mark.soak
 @pytest.mark.parametrize("name", HARNESSES)
 def test_a_long_fuzzer_run_finds_no_failure(name: str, tmp_path: Path, seed: int):
-    fuzz(name, tmp_path, f"-seed={seed}", f"-max_total_time={SOAK_S}", deadline_s=SOAK_S + 100)
+    fuzz(name, tmp_path, f"-seed={seed}", f"-max_total_time={SOAK_S}", deadline_s=SOAK_S + START_S)
 
 
 def fuzz(name: str, folder: Path, *options: str, deadline_s: float) -> None:

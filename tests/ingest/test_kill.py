@@ -156,7 +156,7 @@ async def kill_database_round(server: OwnServer, chance: random.Random) -> None:
     await require_all_after_retry(server.access, devices, envelopes, acknowledged)
 
 
-ROUNDS = [1, pytest.param(60, marks=[pytest.mark.soak, pytest.mark.timeout(900)])]
+ROUNDS = [1, pytest.param(60, marks=pytest.mark.soak)]
 
 
 @pytest.mark.parametrize("rounds", ROUNDS)

@@ -295,6 +295,5 @@ def test_ingest_matches_the_model(world: World, seed: int):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(1200)
 def test_ingest_matches_the_model_over_long_histories(world: World, seed: int):
     _campaign(world, seed, examples=600, steps=60, phases=[Phase.generate, Phase.shrink])

@@ -98,7 +98,6 @@ async def campaign(folder: Path, seed: int, seconds: float) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("seconds", [5, 300])
 async def test_deliveries_survive_random_failures(tmp_path: Path, seed: int, seconds: float):
     await campaign(tmp_path, seed, seconds)

@@ -375,7 +375,6 @@ async def test_workers_match_the_model(access: Access, seed: int):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(3000)
 async def test_workers_match_the_model_in_a_long_run(access: Access, seed: int):
     totals = await campaign(access, seed, 200)
     assert min(totals.delivered, totals.retried, totals.dead, totals.released, totals.fenced, totals.left)

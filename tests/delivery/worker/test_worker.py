@@ -54,7 +54,7 @@ async def test_two_workers_send_each_delivery_once_within_their_limits(access: A
         (1, 20, 20, 64, "tenant-0"),
         (1, 8, 500, 64, "other"),
         (20, 20, 20, 120, "other"),
-        pytest.param(1, 8, 125_000, 64, "other", marks=[pytest.mark.soak, pytest.mark.timeout(600)]),
+        pytest.param(1, 8, 125_000, 64, "other", marks=pytest.mark.soak),
     ],
 )
 async def test_hanging_receivers_do_not_block_a_healthy_receiver(
