@@ -522,3 +522,14 @@ def test_commands_are_sent_awaited_and_cancelled(
     assert remote("command", "cancel", tenant, "apollo", command).text == f"command {command} will not be sent\n"
     for words, state in ((("list", tenant, "apollo"), "replaced"), (("show", tenant, "apollo", command), "cancelled")):
         assert state in remote("command", *words).text == local("command", *words).text
+
+
+def test_a_change_that_a_proxy_repeats_runs_once(cli: Cli, url: str, tenant: str) -> None:
+    def repeat(request: bytes) -> None:
+        forward(url, request)
+
+    create = ("credential", "create", tenant, "--role", "sender", "--account", "app", "--project", "apollo", "--url")
+    with proxy(url, repeat) as repeating:
+        assert "already submitted" in cli(*create, repeating).why
+        assert cli("credential", "list", tenant, "--url", repeating).text.count("sender") == 1
+    assert "credentialId" in cli(*create, url).text

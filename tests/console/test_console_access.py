@@ -162,17 +162,6 @@ def test_concurrent_copies_of_a_form_run_once(site: ConsoleSite, tenant: Tenant)
     assert tenant.changes().count("credential.create") == 2
 
 
-def test_a_session_ends_rather_than_forget_a_form(site: ConsoleSite, tenant: Tenant):
-    visitor, path = site.sign_in(site.link(tenant.name)), tenant.base + "operations/credentials.create_credential"
-    submit = partial(visitor.post, path, role="sender", account="app")
-    assert submit(nonce="first").status == 200
-    tenant.sql(
-        "UPDATE console_sessions SET submitted_forms = submitted_forms || array_fill(''::bytea, '{997}')"
-        " WHERE tenant = %s"
-    )
-    assert [submit(nonce=nonce).status for nonce in ("999th", "first", "1000th", "1001st")] == [200, 409, 200, 303]
-
-
 def test_a_form_that_ran_no_operation_can_be_reloaded(site: ConsoleSite, tenant: Tenant):
     visitor = site.sign_in()
     for name, status in (("credentials.create_credential", 400), ("dead_letters.dismiss_all", 200)):
@@ -184,7 +173,6 @@ def test_a_posted_read_is_not_recorded(site: ConsoleSite, tenant: Tenant):
     visitor = site.sign_in(site.link(tenant.name, read_only=True))
     path = tenant.base + "operations/destinations.list_destinations"
     assert [visitor.post(path, nonce="same").status for _ in range(2)] == [200, 200]
-    assert tenant.sql("SELECT submitted_forms FROM console_sessions WHERE tenant = %s") == [[]]
 
 
 def test_a_foreign_form_uses_no_permits(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):

@@ -440,3 +440,37 @@ def test_a_credential_in_the_query_is_not_echoed(site: Site, operator: str) -> N
 
 def test_a_device_may_read_with_an_unknown_query_parameter(site: Site, device: Device) -> None:
     assert site.ask(get("/v1/projects/apollo/streams?newer=1", device.token.reveal())).status == 200
+
+
+def create_sender(site: Site, operator: str, nonce: str) -> int:
+    document = {"role": "sender", "account": "app", "projects": ["apollo"]}
+    return act(site, operator, "/credentials", document, postseal_nonce=nonce).status
+
+
+@pytest.mark.usefixtures("device")
+def test_each_credential_can_use_a_nonce_for_one_change(site: Site, tenant: str) -> None:
+    first, second = (operator_of(site, tenant, "apollo", "zeus") for _ in range(2))
+    with ThreadPoolExecutor(4) as pool:
+        assert sorted(pool.map(lambda _: create_sender(site, first, "same"), range(4))) == [201, 409, 409, 409]
+    assert create_sender(site, second, "same") == 201
+
+
+@pytest.mark.usefixtures("device")
+def test_a_change_deletes_only_the_nonces_older_than_12_hours(site: Site, tenant: str) -> None:
+    operator, statuses = operator_of(site, tenant, "apollo", "zeus"), list[int]()
+    for nonce, age in (("recent", "11:59"), ("expired", "12:01")):
+        assert create_sender(site, operator, nonce) == 201
+        with as_owner(site.access) as owner:
+            owner.execute("UPDATE nonces SET used_at = now() - %s::interval WHERE tenant = %s", [age, tenant])
+        assert create_sender(site, operator, uuid4().hex) == 201
+        statuses.append(create_sender(site, operator, nonce))
+    assert statuses == [409, 201]
+
+
+@pytest.mark.usefixtures("device")
+def test_a_failed_change_can_be_repeated_with_its_nonce(site: Site, tenant: str) -> None:
+    operator = operator_of(site, tenant, "apollo", "zeus")
+    with as_owner(site.access) as owner, owner.transaction():
+        owner.execute("SELECT FROM credentials WHERE tenant = %s FOR UPDATE", [tenant])
+        assert create_sender(site, operator, "same") == 503
+    assert create_sender(site, operator, "same") == 201

@@ -517,6 +517,15 @@ def test_only_operators_can_enqueue_reserved_kinds(publisher: Publisher, data: d
     assert publisher.post(path, {"destination": "orders", "data": data}, credential=operator).status == 200
 
 
+@pytest.mark.parametrize(("key", "statuses"), [({}, [200, 409]), ({"idempotencyKey": "k"}, [200, 200])])
+def test_a_repeated_admin_request_stores_one_delivery(publisher: Publisher, key: dict[str, str], statuses: list[int]):
+    path, operator = "/v1/admin/projects/apollo/deliveries", publisher.credential("operator")
+    document = {"destination": "orders", "data": DATA} | key
+    answers = [publisher.post(path, document, credential=operator, postseal_nonce="same") for _ in statuses]
+    assert [answer.status for answer in answers] == statuses
+    assert publisher.read(NEXT).document["nextSequence"] == 2
+
+
 def test_senders_cannot_use_the_idempotency_keys_of_the_service(publisher: Publisher):
     answers = [publisher.send(key="postseal:a"), post(publisher, envelope(publisher, key="postseal:b"))]
     assert [answer.document.get("reason") for answer in answers] == ["payload_invalid"] * 2

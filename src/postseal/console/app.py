@@ -205,8 +205,7 @@ class Console:
         cookie = _cookie(request)
         visit = replace(visit, grant=await self._find_session(request, cookie))
         await visit.authorise()
-        record_form = partial(self._sessions.record_form, visit.grant, cookie, body)
-        return replace(visit, form=_decode_with_token(body, cookie), record_form=record_form)
+        return replace(visit, form=_decode_with_token(body, cookie))
 
     async def _sign_in(self, request: Request) -> Response:
         if request.scope["method"] != "POST":

@@ -21,6 +21,7 @@ from postseal.registry.operation import (
     Document,
     Field,
     In,
+    Repeated,
     Request,
     SecretResult,
     Table,
@@ -193,7 +194,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         "operation": operation,
         "tenant": tenant,
         "inputs": inputs,
-        "nonce": secrets.token_hex(16),  # See `Sessions.record_form`.
+        "nonce": secrets.token_hex(16),  # Tells a new submission from a repeated one.
         "button": BUTTONS.get(verb, verb),
         "is_destructive": verb in DESTRUCTIVE,
         "kinds": await _suggest_kinds(visit) if {"kind", "data"} <= operation.fields.keys() else [],
@@ -217,13 +218,13 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     except Refused as error:
         return Page("form.html", error.reason, **form, error=error.detail)
 
-    if not is_read:
-        if visit.record_form is None:
-            return Page("form.html", **form)
-        # Outside `try`, so that a repeated submission gets no new form. One more click would run the change again.
-        await visit.record_form()
+    if not (is_read or is_submitted):
+        return Page("form.html", **form)
     try:
-        result = _shown_part(operation, await visit.run(operation, request))
+        nonce = "" if is_read else msgspec.json.encode(visit.form).decode()
+        result = _shown_part(operation, await visit.run(operation, request, nonce))
+    except Repeated:
+        raise  # Show no new form, because one more click would run the change again.
     except Refused as error:
         return Page("form.html", error.reason, **form, error=error.detail)
 

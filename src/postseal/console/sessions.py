@@ -19,6 +19,7 @@ from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity, require_role
 from postseal.registry.devices import refuse_reserved
 from postseal.registry.operation import (
+    NONCE_LIFETIME,
     Id,
     Operator,
     Request,
@@ -32,9 +33,8 @@ from postseal.settings import Settings
 
 LINK_PREFIX: Final = "psl_"
 LINK_LIFETIME: Final = timedelta(minutes=15)
-SESSION_LIFETIME: Final = timedelta(hours=12)
+SESSION_LIFETIME: Final = NONCE_LIFETIME  # In a longer session, an old form could run again.
 LINK_ENDED: Final = "the link is used or expired: run `postseal console login` again"
-FORM_REPEATED: Final = "this form was already submitted, perhaps by the browser: check whether the change was made"
 SIGN_IN_PERMITS: Final = 500
 """The permits that a sign-in takes from the caller's rate limit. Each sign-in stores a session and an audit event."""
 
@@ -69,17 +69,12 @@ VALUES (%(hash)s, %(is_link)s, %(tenant)s, %(account)s, %(may_write)s, %(may_rea
         now() + %(lifetime)s)
 """
 DELETE: LiteralString = "DELETE FROM console_sessions WHERE secret_hash = %s"
-RECORD_FORM: LiteralString = """
-UPDATE console_sessions SET submitted_forms = submitted_forms || %(digest)s::bytea
-WHERE secret_hash = %(hash)s AND %(digest)s <> ALL (submitted_forms)
-"""
 FIND: LiteralString = """
 SELECT hash, is_link, tenant, account, may_write, may_read_payloads, encrypted_credential,
        CASE WHEN tenant IS NOT NULL THEN ARRAY(SELECT project FROM projects p WHERE p.tenant = s.tenant) END
 FROM unnest(%s::text[]) AS wanted (hash)
 CROSS JOIN LATERAL (SELECT * FROM console_sessions WHERE secret_hash = decode(hash, 'hex') LIMIT 1) AS s
 WHERE now() < expires_at
-  AND cardinality(submitted_forms) < 1000 -- A full session ends, because a forgotten form could run again.
 """
 
 
@@ -165,20 +160,6 @@ class Sessions:
             may_write=grant.may_write and not self._settings.console_read_only,
             may_read_payloads=grant.may_read_payloads and self._settings.console_payloads,
         )
-
-    async def record_form(self, grant: Grant, cookie: str, body: bytes) -> None:
-        """Record a form before its operation runs. Raises `conflict` if the session has submitted it before.
-
-        A browser repeats a POST by itself if the connection closes before the response. Each rendered form has a random
-        `nonce`, so equal bodies are always the same submission.
-        """
-
-        async def record(connection: Connection) -> None:
-            values = {"hash": _hash(cookie), "digest": hashlib.sha256(body).digest()[:16]}
-            if not (await connection.execute(RECORD_FORM, values)).rowcount:
-                raise Refused(Reason.CONFLICT, FORM_REPEATED)
-
-        await self._database.transact(record, tenant=grant.tenant)
 
     async def end(self, cookie: str) -> None:
         """Delete a session."""

@@ -78,8 +78,6 @@ class Visit:
     query: Mapping[str, str]
     form: Mapping[str, str] | None
     """None unless the request is a POST."""
-    record_form: Callable[[], Awaitable[None]] | None = None
-    """Calls `Sessions.record_form` for this request. None unless the request is a POST."""
     warnings: set[str] = field(default_factory=set[str])
     """Collects the warnings of the operations that have run."""
 
@@ -123,7 +121,7 @@ class Visit:
         if self.lacks_tenant(operation):
             raise Refused(Reason.REQUEST_INVALID, "this page needs a tenant: choose a project first")
 
-    async def run(self, operation: Operation[In, Out], request: In) -> Out:
+    async def run(self, operation: Operation[In, Out], request: In, nonce: str = "") -> Out:
         """Run an operation and redact its result. Each statement of a read times out after two seconds."""
         self.require_tenant(operation)
 
@@ -132,7 +130,7 @@ class Visit:
             return await operation(operator, request)
 
         is_read = operation.method == "GET" and operation.atomic
-        result = await (self.operator.transact(read) if is_read else operation(self.operator, request))
+        result = await (self.operator.transact(read) if is_read else operation(self.operator, request, nonce))
         return self.redact(result)
 
     async def fetch(

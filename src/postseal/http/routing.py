@@ -469,6 +469,8 @@ def _route(
     service: Service, router: Router, operation: Operation[Any, Any], path: str, parameters: type[Struct], *, role: Role
 ) -> Route:
     query, body = (parameters, Nothing) if operation.method == "GET" else (Nothing, parameters)
+    # The changes of senders are safe to repeat.
+    uses_nonce = operation.method == "POST" and operation.changes_state and role is Role.OPERATOR
 
     async def run(request: ApiRequest[Any, Any]) -> Response:
         caller = request.caller
@@ -485,7 +487,9 @@ def _route(
         # Checking the credential at the commit locks its row, so a sender's short, concurrent calls skip the check.
         if role is Role.OPERATOR or not operation.atomic:
             operator.credential_id = caller.credential_id
-        response = json_response(await operation(operator, arguments), operation.status)
+        # With an idempotency key, a repeat gets the first result.
+        nonce = request.headers.get("postseal-nonce", "") if uses_nonce and not values.get("idempotency_key") else ""
+        response = json_response(await operation(operator, arguments, nonce), operation.status)
         # Warnings are headers because many operations respond without a body.
         name = WARNING_HEADER.lower().encode()
         warnings = [(name, each.encode("unicode_escape")) for each in sorted(operator.warnings)]
@@ -501,6 +505,6 @@ def _route(
         query=query,
         headers=OperatorHeaders,
         bodies=[] if body is Nothing else [_operation_body(operation, body, service.settings.max_payload_bytes)],
-        reasons=(Reason.NOT_FOUND, *operation.errors),
+        reasons=(Reason.NOT_FOUND, *operation.errors, *([Reason.CONFLICT] if uses_nonce else [])),
     )
     return replace(route, response_headers={WARNING_HEADER: "A warning to show to the operator. Can be repeated."})

@@ -11,6 +11,7 @@ A field's annotation has its constraints, its help text and its command-line spe
 Times are milliseconds since 1970, in fields whose names end in `_ms`.
 """
 
+import hashlib
 import json
 import re
 import time
@@ -43,6 +44,7 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 ROWS_PER_PERMIT: Final = 10
 DEFAULT_LIMIT: Final = 100
 ROWS_PER_STEP: Final = 1000
+NONCE_LIFETIME: Final = timedelta(hours=12)
 
 
 class Request(Struct, rename="camel", forbid_unknown_fields=True):
@@ -233,6 +235,24 @@ WHERE credential_id = %s AND tenant = %s AND pg_current_xact_id_if_assigned() IS
 FOR NO KEY UPDATE
 """
 
+# Each change also deletes a few of its tenant's expired nonces, so the table needs no sweep.
+USE_NONCE: LiteralString = """
+WITH expired AS (
+    DELETE FROM nonces WHERE tenant = %(tenant)s AND digest = ANY (ARRAY(
+        SELECT digest FROM nonces WHERE tenant = %(tenant)s AND used_at < now() - %(lifetime)s
+        ORDER BY used_at LIMIT 10 FOR UPDATE SKIP LOCKED))
+)
+INSERT INTO nonces (tenant, digest) VALUES (%(tenant)s, %(digest)s) ON CONFLICT DO NOTHING
+"""
+
+
+class Repeated(Refused):
+    """The operator has used the nonce before. Browsers and some proxies repeat a POST if its response is lost."""
+
+    def __init__(self) -> None:
+        problem = "this request was already submitted, perhaps by a browser or a proxy"
+        super().__init__(Reason.CONFLICT, f"{problem}: check whether the change was made")
+
 
 async def record_event(
     connection: Connection,
@@ -377,6 +397,13 @@ class Operator:
 
         kind = f"{self.operation_name}:{step.__name__}"
         return await self.database.transact(work, tenant=self.tenant_filter, kind=kind)
+
+    async def use_nonce(self, nonce: str) -> None:
+        """Record a nonce in the current transaction. Raises Repeated if the credential has used it."""
+        digest = hashlib.sha256(f"{self.credential_id} {nonce}".encode()).digest()
+        values = {"tenant": self.tenant_filter or "", "digest": digest, "lifetime": NONCE_LIFETIME}
+        if not (await self.connection.execute(USE_NONCE, values)).rowcount:
+            raise Repeated
 
     async def require_credential(self) -> None:
         """Raise like `transact` if the credential has ended. Call this before a step that does not use `transact`."""
@@ -575,20 +602,23 @@ class Operation(Generic[In, Out]):
                     raise AdminError(Reason.REQUEST_INVALID, f"{field.json_name}: {error}") from None
         return request
 
-    async def __call__(self, operator: Operator, request: In) -> Out:
-        """Validate, authorise and run. Raises AdminError, Refused and Unavailable."""
+    async def __call__(self, operator: Operator, request: In, nonce: str = "") -> Out:
+        """Validate, authorise and run. Raises AdminError, Refused and Unavailable.
+
+        The operation's first transaction records `nonce`, so the operation runs at most once for each nonce.
+        """
         request = self.validate(request)
         operator = copy(operator)
         operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
         if not self.atomic:
-            await operator.transact(self._authorise, request)
+            await operator.transact(self._authorise, request, nonce)
             # The request now holds no connection, so the tenant's limit on connections does not slow it down.
             if operator.tenant_filter:
                 await share_of(operator.tenant_filter).begin()
             return await self.function(operator, request)
 
         async def run(operator: Operator) -> Out:
-            await self._authorise(operator, request)
+            await self._authorise(operator, request, nonce)
             await pause_if_busy(operator.tenant_filter)
             before = len(operator.audited)
             result = await self.function(operator, request)
@@ -598,7 +628,7 @@ class Operation(Generic[In, Out]):
 
         return await operator.transact(run)
 
-    async def _authorise(self, operator: Operator, request: In) -> None:
+    async def _authorise(self, operator: Operator, request: In, nonce: str) -> None:
         named: set[str] = set(getattr(request, "projects", None) or ())
         if project := getattr(request, "project", None):
             named.add(project)
@@ -626,6 +656,8 @@ class Operation(Generic[In, Out]):
                     Reason.NOT_FOUND,
                     f"tenant {operator.tenant!r} has no project {min(missing)!r}: see `postseal project list`",
                 )
+        if nonce:
+            await operator.use_nonce(nonce)
 
 
 AnyOperation = Operation[Any, Any]

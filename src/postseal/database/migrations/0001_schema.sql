@@ -1001,11 +1001,20 @@ CREATE TABLE console_sessions (
     may_read_payloads    boolean NOT NULL,
     -- The operator's credential. Its encryption key is derived from the session's cookie, which is not stored.
     encrypted_credential bytea,
-    expires_at           timestamptz NOT NULL,
-    -- The digests of the forms whose operations have started. A repeated submission is refused.
-    submitted_forms      bytea[] NOT NULL DEFAULT '{}'
+    expires_at           timestamptz NOT NULL
 );
-GRANT SELECT, INSERT, UPDATE (submitted_forms), DELETE ON console_sessions TO {prefix}_admin;
+GRANT SELECT, INSERT, DELETE ON console_sessions TO {prefix}_admin;
+
+-- The nonces of recent changes through the console and the admin API. `tenant` is empty for a change to all tenants.
+CREATE TABLE nonces (
+    tenant  text COLLATE "C" NOT NULL,
+    digest  bytea NOT NULL CHECK (octet_length(digest) = 32),
+    used_at timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (tenant, digest)
+);
+CREATE INDEX nonces_by_age ON nonces (tenant, used_at);
+-- A row lock needs UPDATE.
+GRANT SELECT, INSERT (tenant, digest), UPDATE (used_at), DELETE ON nonces TO {prefix}_admin;
 
 -- How often an outcome occurred in the `width_s` seconds from `at`. `project` is empty if it was unknown.
 CREATE TABLE counters (
