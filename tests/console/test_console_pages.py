@@ -102,7 +102,7 @@ def test_an_untrusted_command_has_one_remedy(site: ConsoleSite, tenant: Tenant, 
             device.stream,
         )
     notice = site.sign_in().get(f"{tenant.base}deliveries/{delivery}").text.partition('class="halves"')[0]
-    assert notice.count("cancel the command and send it again") == 1
+    assert notice.count("cancel or dismiss the command and send it again") == 1
     assert "Then redrive" not in notice
 
 

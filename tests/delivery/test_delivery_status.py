@@ -122,7 +122,8 @@ def test_a_released_attempt_is_shown_as_not_counting(access: Access):
 
 @pytest.mark.parametrize("delay_s", [0, 3_600])
 @pytest.mark.parametrize(
-    ("code", "advice"), [(Code.UNTRUSTED, "revoked, cancel the command and send it again"), (Code.DEFERRED, "own log")]
+    ("code", "advice"),
+    [(Code.UNTRUSTED, "revoked, cancel or dismiss the command and send it again"), (Code.DEFERRED, "own log")],
 )
 def test_a_failed_pull_is_shown_with_its_remedy_and_the_warning(access: Access, code: Code, advice: str, delay_s: int):
     device = new_recipient(access, mode="pull")

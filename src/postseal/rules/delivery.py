@@ -64,7 +64,8 @@ ADVICE: Final[dict[str, str]] = {
     Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
     Code.DEFERRED: "the device postponed the command: see its own log",
     Code.UNTRUSTED: (
-        "the device does not trust the signing key: if the key was revoked, cancel the command and send it again"
+        "the device does not trust the signing key: if the key was revoked, "
+        "cancel or dismiss the command and send it again"
     ),
     Code.LEASE_EXPIRED: "the worker or the device crashed or hung during the attempt: see its log",
 }
