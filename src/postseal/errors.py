@@ -15,7 +15,6 @@ from msgspec import Struct
 
 RETRIES: Final = "The device retries automatically. If this persists,"
 NEXT_RUN_RETRIES: Final = "The next run retries. If this persists,"  # Replaces RETRIES if the process exits.
-TRY_AGAIN: Final = "Try again. "  # Callers remove this advice if a new attempt would repeat a stored request.
 UNKNOWN_PATH: Final = "there is no such path: see /docs"  # Clients recognise this detail of `not_found`.
 INVALID_JSON: Final = "is not valid JSON"  # Clients recognise this end of a detail of `request_invalid`.
 TENANT_FENCED: Final = "the tenant is moving, has moved to another cell, is being deleted, or was deleted"

@@ -30,7 +30,7 @@ from postseal.cli.output import (
 )
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
-from postseal.errors import REPEATED_PAGE, TENANT_FENCED, TRY_AGAIN, AdminError, PostsealError, Refused, Unavailable
+from postseal.errors import REPEATED_PAGE, TENANT_FENCED, AdminError, PostsealError, Refused, Unavailable
 from postseal.process import explaining_interruption, run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
@@ -180,7 +180,7 @@ def _call(
             result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
         except PostsealError as error:
             _report(session, operation, arguments, inputs, result)
-            fail(f"the request is stored, so do not repeat it. Only the wait failed: {error}".replace(TRY_AGAIN, ""))
+            fail(f"the request is stored, so do not repeat it. Only the wait failed: {error}")
         except (KeyboardInterrupt, SystemExit):
             say("the request is stored, so do not repeat it. Only the wait was interrupted")
             _report(session, operation, arguments, inputs, result)

@@ -16,7 +16,6 @@ from postseal.consumer.transport import Transport, cancellation, log, run_in_thr
 from postseal.device.failover import LastResponse
 from postseal.errors import (
     PATTERNS,
-    TRY_AGAIN,
     PostsealError,
     Reason,
     Refused,
@@ -189,7 +188,7 @@ class Commands:
         try:
             return self.result(command, wait_s=wait_s)
         except Unavailable as error:
-            raise Unavailable(f"{advice} {error}".replace(TRY_AGAIN, "")) from None
+            raise Unavailable(f"{advice} {error}") from None
         except Refused as error:
             if error.reason == Reason.NOT_FOUND:
                 lost = "The service has lost the command, probably in a failover or a restore."

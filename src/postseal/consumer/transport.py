@@ -26,7 +26,6 @@ from postseal.device.responses import Response
 from postseal.errors import (
     INVALID_JSON,
     RETRIES,
-    TRY_AGAIN,
     Reason,
     Refused,
     RequestLost,
@@ -208,7 +207,8 @@ class Transport:
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
-                    advice = f"{advice} {doubt}" if doubt else TRY_AGAIN + advice
+                    # A failed read may be the wait for a stored request, which the user must not send again.
+                    advice = f"{advice} {doubt}" if doubt else advice if method == "GET" else f"Try again. {advice}"
                     raise Unavailable(f"{error.problem}. {advice}", is_fenced=is_fenced) from None
                 log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
