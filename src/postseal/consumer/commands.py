@@ -35,6 +35,7 @@ MAX_POLL_S: Final = 4.0  # Hundreds of calls that ask every second would exceed 
 P = ParamSpec("P")
 T = TypeVar("T")
 Data = Mapping[str, Any] | None
+_long_polls: Final = dict[threading.Event, Transport]()  # By the `cancellation` of their asyncio calls.
 
 
 class CommandOptions(TypedDict, total=False):
@@ -158,7 +159,6 @@ class Commands:
         )
         self._transports = [self._connect()]
         self._idle = list(self._transports)
-        self._polls: dict[threading.Event, Transport] = {}  # The long polls of asyncio calls, by `cancellation`.
         self._closed = threading.Event()
 
     def __enter__(self) -> Self:
@@ -333,12 +333,12 @@ class Commands:
         if self._closed.is_set():  # `close` may have missed a new connection.
             transport.close()
         if cancelled := cancellation.get() if arguments.get("wait_s") else None:
-            self._polls[cancelled] = transport
+            _long_polls[cancelled] = transport
         try:
             return transport.call(method, path, schema, **arguments)
         finally:
             # Only one thread can pop the entry, so a cancellation never closes a connection that a write has reused.
-            if cancelled and not self._polls.pop(cancelled, None):
+            if cancelled and not _long_polls.pop(cancelled, None):
                 self._transports.remove(transport)
             else:
                 self._idle.append(transport)
@@ -371,7 +371,7 @@ def _in_thread(
             return await run_in_thread(work)
         finally:
             cancelled.set()
-            if transport := self.blocking._polls.pop(cancelled, None):  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+            if transport := _long_polls.pop(cancelled, None):
                 threading.Thread(target=transport.close, name="postseal", daemon=True).start()  # Closing can block.
 
     return run
