@@ -31,6 +31,7 @@ from postseal.database.pool import Database, Part, connect, conninfo_for
 from postseal.database.session import (
     SET_UP,
     Session,
+    SetUp,
     explain_connect_error,
     is_password_refused,
     require_login,
@@ -206,8 +207,8 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
                 located = thread.submit(lambda: asyncio.run(Session.locate(conninfo))).result()
             connection = stack.enter_context(psycopg.connect(located, autocommit=True))
             [row] = connection.execute(SET_UP)
-            require_target(conninfo, connection.info, row)
-            require_login(conninfo, row[5])
+            require_target(conninfo, connection.info, set_up := SetUp.of(row))
+            require_login(conninfo, set_up.login)
             connection.execute("BEGIN").execute("ROLLBACK")  # A pooler in statement mode refuses this.
         except psycopg.OperationalError as error:
             failure = PasswordRefused if is_password_refused(conninfo, error) else StartupError

@@ -177,12 +177,27 @@ def closing_failed_login() -> Generator[None]:
         raise
 
 
-def require_target(conninfo: str, info: psycopg.ConnectionInfo, set_up: TupleRow) -> None:
+class SetUp(NamedTuple):
+    """The first columns of SET_UP."""
+
+    pid: int
+    system: int
+    timeline: str | None
+    is_read_only: bool
+    server_started: object
+    login: str
+
+    @classmethod
+    def of(cls, row: TupleRow) -> Self:
+        """Decode the statement's row."""
+        return cls(*row[: len(cls._fields)])
+
+
+def require_target(conninfo: str, info: psycopg.ConnectionInfo, set_up: SetUp) -> None:
     """Raise psycopg.OperationalError unless the server that returned this row of SET_UP suits `conninfo`."""
-    _, _, timeline, is_read_only, *_ = set_up
-    state = "a standby" if timeline is None else "read-only" if is_read_only else "writable"
+    state = "a standby" if set_up.timeline is None else "read-only" if set_up.is_read_only else "writable"
     if (target := _target_of(conninfo)) in TARGETS and state not in TARGETS[target]:
-        why = "not the primary" if timeline is None else f"but target_session_attrs is {target}"
+        why = "not the primary" if set_up.timeline is None else f"but target_session_attrs is {target}"
         if (state, target) == ("read-only", "read-write"):
             why = "because default_transaction_read_only is on"
         raise psycopg.OperationalError(f"the server at {info.host}, port {info.port} is {state}, {why}")
@@ -408,8 +423,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                 "check its load, and whether a pooler has free server connections"
             ) from None
         [row] = await cursor.fetchall()
-        require_target(conninfo, self.info, row)
-        pid, system, timeline, _, self._server_started, self._login, *_ = row
+        require_target(conninfo, self.info, set_up := SetUp.of(row))
+        pid, system, timeline, _, self._server_started, self._login = set_up
         # A pooler reports a made-up backend pid, because the real one changes.
         if pid != self.info.backend_pid:
             self.prepare_threshold = None
