@@ -215,7 +215,7 @@ def test_the_end_of_a_delay_is_not_logged_as_prompt_delivery_while_settling_fail
     with gateway(plane, device, lambda request: LIMITED if b"/settle" in request else None), pytest.raises(Unreachable):
         device.receive(print)
     recoveries = [each.message for each in caplog.records if each.levelname == "INFO"]
-    assert recoveries == ["a claim for commands got through without prolonged repeats"]
+    assert recoveries == ["claims for commands succeed promptly again"]
 
 
 def test_an_outage_is_not_reported_as_a_rate_limit(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

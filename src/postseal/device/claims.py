@@ -127,7 +127,7 @@ class Delay:
         if has_short_polls:
             self._report("long polls are off after a rate limit")
         else:  # Commands may still be late for another reason, such as failing settlements.
-            self._conditions.clear("prompt delivery", "a claim for commands got through without prolonged repeats")
+            self._conditions.clear("prompt delivery", "claims for commands succeed promptly again")
 
     def _report(self, cause: str) -> None:
         self._conditions.report("prompt delivery", "commands_delayed", f"commands are late: {cause}", DELAY_ADVICE)

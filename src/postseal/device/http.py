@@ -170,7 +170,7 @@ class Session:
     # A step is an index into EXTRA_TIMEOUTS_S. Each kind of request has its own, because a gateway may hold only that
     # kind. A request uses the higher of its kind's step and the shared step. A quick response resets both.
     timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
-    # Called after a small request with its start and its response's arrival, by `uptime_s`, and a long poll's wait.
+    # Called after each small request. The first two arguments are times by `uptime_s`. The third is 0 for a short poll.
     on_latency: Callable[[float, float, float], object] = lambda _requested_s, _received_s, _wait_s: None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     has_hidden_limit = False  # Whether a repeat got through after a refusal or a closed connection.
@@ -539,7 +539,7 @@ class HttpClient:
         self.on_activity()
 
     def _was_undisturbed(self, requested_s: float) -> bool:
-        """Whether neither a suspension nor one of the session's large bodies can have delayed the request."""
+        """Return False if the device was suspended during the request, or a large transfer shared the link."""
         clients = [each for reference in _clients.keyrefs() if (each := reference()) and each.session is self.session]
         has_shared_link = any(each._large_until_s >= requested_s for each in clients)  # noqa: SLF001
         return not (self.connection.was_suspended or has_shared_link)

@@ -211,35 +211,7 @@ class Receiver:
         ):
             if is_locked:
                 self._call, self._claims.stop = _Call(handler, report, in_threads, is_running=True, upload=upload), stop
-                self._watcher.resume()
-                self._settlements.resume()
-                poll_ends_s, is_interrupted = uptime_s() + wait_s, False
-                try:
-                    self._call.postponed = set() if in_threads or handler is None else self._watcher.crashed_projects
-                    if upload and self._call.postponed:
-                        self._claim_and_handle(0)
-                        self._call.postponed = set()
-                    unsettled = {*self._settlements.unconfirmed} if in_threads and not wait_s else set[str]()
-                    wait_s = 0 if report.claimed or is_short_poll else min(wait_s, self._claims.max_wait_s)
-                    self._claim_and_handle(wait_s)
-                    self._claim_after_settling(unsettled)
-                    self._settle_at_next_address()
-                except BaseException as error:
-                    is_interrupted = is_interruption(error)
-                    if is_interrupted and not self._call.has_ended_in_handler and uptime_s() >= poll_ends_s:
-                        self.report_interruption("a call was stopped")
-                    raise
-                finally:
-                    try:
-                        self._follow_threads()
-                    finally:
-                        self._call.is_running = False
-                        if not is_interrupted:
-                            self._settlements.save()
-                    if is_interrupted or stop.is_set():
-                        self._claims.end_long_poll()
-                if error := next(iter(self._call.errors.values()), None):
-                    raise error
+                self._run_call(wait_s, is_short_poll=is_short_poll)
         if is_short_poll and not report.claimed:
             stop.wait(SHORT_POLL_PAUSE_S)
         return report
@@ -274,6 +246,40 @@ class Receiver:
     def close(self) -> None:
         """Close the idle connection of the projects' threads."""
         self._settlements.spare.close()
+
+    def _run_call(self, wait_s: int, *, is_short_poll: bool) -> None:
+        """Claim, handle and settle while the call holds the lock. Raises the first error of a paused project."""
+        call = self._call
+        stop, in_threads = self._claims.stop, call.has_threads  # `_wait_for_thread` can replace both.
+        self._watcher.resume()
+        self._settlements.resume()
+        poll_ends_s, is_interrupted = uptime_s() + wait_s, False
+        try:
+            call.postponed = set() if in_threads or call.handler is None else self._watcher.crashed_projects
+            if call.upload and call.postponed:
+                self._claim_and_handle(0)
+                call.postponed = set()
+            unsettled = {*self._settlements.unconfirmed} if in_threads and not wait_s else set[str]()
+            wait_s = 0 if call.report.claimed or is_short_poll else min(wait_s, self._claims.max_wait_s)
+            self._claim_and_handle(wait_s)
+            self._claim_after_settling(unsettled)
+            self._settle_at_next_address()
+        except BaseException as error:
+            is_interrupted = is_interruption(error)
+            if is_interrupted and not call.has_ended_in_handler and uptime_s() >= poll_ends_s:
+                self.report_interruption("a call was stopped")
+            raise
+        finally:
+            try:
+                self._follow_threads()
+            finally:
+                call.is_running = False
+                if not is_interrupted:
+                    self._settlements.save()
+            if is_interrupted or stop.is_set():
+                self._claims.end_long_poll()
+        if error := next(iter(call.errors.values()), None):
+            raise error
 
     def _follow_threads(self) -> None:
         """Claim until all threads have ended. No error may release the lock while a handler runs."""
