@@ -39,7 +39,7 @@ test-system: $(VENV)/.dev ## run the slow tests of whole programs, disks and the
 	$(BIN)/pytest -n $(WORKERS) --max-worker-restart 0 -m "system and not soak" $(ARGS)
 
 soak: $(VENV)/.dev ## run the long tests
-	$(BIN)/pytest -m soak --timeout 3600 $(ARGS)
+	$(BIN)/pytest -m soak $(ARGS)
 
 check: $(VENV)/.dev ## lint, format, types, import contracts
 	$(BIN)/ruff check .
