@@ -7,8 +7,10 @@ import signal
 import struct
 import subprocess
 import sys
-from contextlib import closing
+from collections.abc import Generator
+from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 from uuid import uuid4
@@ -42,6 +44,8 @@ from postseal.registry import counters
 from postseal.registry.authentication import TokenVerifier
 from postseal.registry.enrolment import recover_credential
 from postseal.registry.feed import FeedKey
+from postseal.registry.operation import Repeated
+from postseal.registry.retention import NewHold, place_hold
 from postseal.registry.streams import NewFloor, raise_floor
 from postseal.registry.tenants import NewProject, create_project
 from postseal.service.compose import running_service
@@ -343,20 +347,27 @@ async def test_an_abort_does_not_discard_a_copy_that_may_be_the_last(cells: Cell
     assert rows_of(cells.target).keys() == {"tenants"}
 
 
+@contextmanager
+def fake_standby(access: Access) -> Generator[psycopg.Connection]:
+    with closing(psycopg.connect(access.owner, replication="true")) as standby:
+        position = standby.pgconn.exec_(b"IDENTIFY_SYSTEM").get_value(0, 2)
+        standby.pgconn.exec_(b"START_REPLICATION %s" % position)
+        yield standby
+
+
+def report_position(access: Access, standby: psycopg.Connection, position: int) -> None:
+    standby.pgconn.put_copy_data(struct.pack("!cqqqqb", b"r", position, position, position, 0, 0))
+    standby.pgconn.flush()
+    until(lambda: execute(access, "SELECT FROM pg_stat_replication WHERE flush_lsn - '0/0' = %s", position))
+
+
 async def test_a_move_waits_for_the_asynchronous_standbys_of_both_cells(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def report(position: int) -> None:
-        standby.pgconn.put_copy_data(struct.pack("!cqqqqb", b"r", position, position, position, 0, 0))
-        standby.pgconn.flush()
-        query = "SELECT FROM pg_stat_replication WHERE flush_lsn - '0/0' = %s"
-        until(lambda: execute(server.access, query, position))
-
     monkeypatch.setattr("postseal.recovery.cells.STANDBY_WAIT_S", 0)
-    with own_server() as server, closing(psycopg.connect(server.access.owner, replication="true")) as standby:
+    with own_server() as server, fake_standby(server.access) as standby:
         await number_cell(server.access, 1)
-        position = standby.pgconn.exec_(b"IDENTIFY_SYSTEM").get_value(0, 2)
-        standby.pgconn.exec_(b"START_REPLICATION %s" % position)
+        report = partial(report_position, server.access, standby)
         cells = replace(cells, target=server.access)
         for way, step, active in (
             (cells, "paused", []),
@@ -377,6 +388,24 @@ async def test_a_move_waits_for_the_asynchronous_standbys_of_both_cells(
             await cell.query("SET SESSION AUTHORIZATION postseal_owner")  # This role cannot see a standby's progress.
             await wait_for_standbys(cell, warnings.append)
         assert "pg_read_all_stats" in warnings[0]
+
+
+async def test_a_move_stops_if_a_standby_disconnects(cells: Cells, monkeypatch: pytest.MonkeyPatch) -> None:
+    def disconnect(step: str) -> None:
+        if step == "paused":
+            standby.close()
+            until(lambda: not execute(server.access, "SELECT FROM pg_stat_replication"))
+
+    monkeypatch.setattr("postseal.recovery.cells.STANDBY_WAIT_S", 0)
+    with own_server() as server, fake_standby(server.access) as standby:
+        await number_cell(server.access, 1)
+        report_position(server.access, standby, 2**62)
+        cells = replace(cells, target=server.access)
+        with pytest.raises(AdminError, match=r"standby .* of cell 1 .*disconnected.*repeat"):
+            await cells.move(disconnect)
+        assert "payloads" in rows_of(cells.source)
+        await cells.move()
+        assert cells.active() == [cells.target]
 
 
 async def test_a_move_warns_if_it_cannot_look_for_standbys(access: Access) -> None:
@@ -583,6 +612,17 @@ async def test_no_part_of_the_service_touches_a_paused_tenant(
             with pytest.raises(Unavailable, match="is moving"):
                 await call
     assert rows_of(source) == before
+
+
+async def test_a_nonce_stays_used_after_a_move(cells: Cells) -> None:
+    async def place(access: Access, hold: str) -> None:
+        async with running_service(cells.settings, access) as service:
+            await place_hold(local_operator(service.admin, "acme"), NewHold(hold=hold, reason="a lawsuit"), "nonce")
+
+    await place(cells.source, "first")
+    await cells.move()
+    with pytest.raises(Repeated):
+        await place(cells.target, "second")
 
 
 async def test_console_sessions_do_not_start_during_a_move_or_follow_it(cells: Cells) -> None:

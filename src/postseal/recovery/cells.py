@@ -7,9 +7,10 @@ are unique across cells, and a backup includes the number.
 import asyncio
 import secrets
 import time
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, LiteralString
 
 import psycopg
@@ -64,6 +65,8 @@ class Cell:
     prefix: str
     number: int
     tenant: str
+    standbys: Counter[str] = field(default_factory=Counter[str])
+    """The names of the standbys that `wait_for_standbys` has seen. Several standbys can have the same name."""
 
     async def query(self, statement: LiteralString | sql.Composed, **parameters: Any) -> list[TupleRow]:
         """Run a statement and return its rows, if it has any."""
@@ -139,20 +142,20 @@ async def _lock_tenant(connection: Connection, tenant: str, owner: str) -> None:
         await asyncio.sleep(secrets.randbelow(200) / 1000)  # Jitter, so that two sessions do not collide again.
 
 
-# The standbys that have not flushed `position`, or whose progress is hidden (NULL). Only members of pg_read_all_stats
+# Whether each standby has yet to flush `position`, or NULL if its progress is hidden. Only members of pg_read_all_stats
 # see `state` and the positions, but every role sees a replication slot. Backup tools replay nothing and are ignored.
-STANDBYS_BEHIND: LiteralString = """
+STANDBYS: LiteralString = """
 SELECT r.application_name, coalesce(r.flush_lsn, s.restart_lsn) < %(position)s::pg_lsn
 FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid) LEFT JOIN pg_replication_slots s ON s.active_pid = r.pid
 WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
   AND (r.state IS NULL OR r.replay_lsn IS NOT NULL)
-  AND (coalesce(r.flush_lsn, s.restart_lsn) >= %(position)s::pg_lsn) IS NOT TRUE
 """
 
 
 async def wait_for_standbys(cell: Cell, on_warning: Callable[[str], None]) -> None:
-    """Wait until the connected standbys have stored the cell's commits, unless commits already wait for a standby.
+    """Wait until the standbys have stored the cell's commits, unless commits already wait for a standby.
 
+    A standby that was connected earlier in this session counts too, because PostgreSQL disconnects a stalled standby.
     Raises AdminError after STANDBY_WAIT_S. Warns if the standbys or their progress are hidden.
     """
     [(position, may_look)] = await cell.query(
@@ -165,22 +168,25 @@ async def wait_for_standbys(cell: Cell, on_warning: Callable[[str], None]) -> No
             f"Grant SELECT on pg_stat_replication to {cell.prefix}_owner."
         )
         return
-    if not await find_failover_risk(cell.connection):
+    if not (cell.standbys or await find_failover_risk(cell.connection)):
         return
     give_up_s = time.monotonic() + STANDBY_WAIT_S
     while True:
         async with cell.transaction():
             await cell.query("SET LOCAL ROLE NONE")  # The login may see more than the owner role.
-            standbys = await cell.query(STANDBYS_BEHIND, position=position)
-        if not (behind := [name for name, is_behind in standbys if is_behind]):
+            standbys = await cell.query(STANDBYS, position=position)
+        connected = Counter[str](name for name, _ in standbys)
+        cell.standbys.update(connected - cell.standbys)
+        if not (behind := [*(name for name, is_behind in standbys if is_behind), *(cell.standbys - connected)]):
             break
         if time.monotonic() > give_up_s:
             raise conflict(
-                f"The standby {behind[0]!r} of cell {cell.number} lags, so a failover could undo the last step. "
-                "The tenant may be paused. Let the standby catch up or stop it, then repeat the command."
+                f"The standby {behind[0]!r} of cell {cell.number} lags or has disconnected, so a failover could undo "
+                "the last step. The tenant may be paused. Let the standby catch up, or make sure that it is never "
+                "promoted. Then repeat the command."
             )
         await asyncio.sleep(STANDBY_POLL_S)
-    if standbys:
+    if any(is_behind is None for _, is_behind in standbys):
         on_warning(
             f"Warning: cell {cell.number} has an asynchronous standby whose progress is hidden, so a failover could "
             "undo this move and lose data. Do not fail over until the standby has caught up. "

@@ -98,6 +98,8 @@ class Move:
             await _check_credentials(source, target)
             await self._check_keys()
             await self._undo_switch()
+            for cell in (source, target):  # A standby that stalls may be disconnected by the time the copy ends.
+                await wait_for_standbys(cell, self.on_warning)
         fence = await read_fence(source)
         move = (fence and fence.move) or uuid4()
         if not has_switched:
