@@ -28,6 +28,9 @@ from postseal.device import (
 from postseal.device.responses import Response
 from until import until
 
+SHORT_RUNS = "If the device uses short runs under a strict rate limit,"
+STAY_CONNECTED = "stay connected with `sync --follow`, `receive --follow` or `connected()`."
+
 
 @pytest.mark.parametrize(
     ("response", "limit_bytes"),
@@ -109,7 +112,8 @@ def test_a_rate_limit_that_lets_every_fourth_request_pass_does_not_shrink_batche
     ("call", "status", "ending"),
     [
         (BATCH, 403, "allow POST /v1/envelopes/batch with the content type application/x-ndjson."),
-        (BATCH, 429, "raise `--retry-for`, or use `--follow` or `connected()` instead of short runs."),
+        (BATCH, 429, f"{SHORT_RUNS} raise `postseal device sync --retry-for`, or {STAY_CONNECTED}"),
+        (b"GET /v1/projects", 503, f"{SHORT_RUNS} raise `postseal device sync --retry-for`, or {STAY_CONNECTED}"),
         (BATCH, 502, "unchanged."),
         (b"GET /v1/projects", 403, "allow GET /v1/projects/*/streams/sensor."),
         (b"GET /v1/projects", 302, "--code CODE`."),

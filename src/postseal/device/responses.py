@@ -198,13 +198,14 @@ def foreign_response(status: int) -> RequestLost:
 def advise_on_request(error: Unreachable, request: str, *, is_sync: bool = False) -> str:
     """Return the advice for a device's failed request. It names the request if a filter may have refused it."""
     status = error.status if isinstance(error, ForeignResponse) else 0
-    remedy = "use `--follow` or `connected()` instead of short runs"
-    if is_sync:  # Only `postseal device sync` has this option.
-        remedy = f"raise `--retry-for`, or {remedy}"
+    # Any command can show this advice, also one that already follows. So each option comes with its command.
+    remedy = "stay connected with `sync --follow`, `receive --follow` or `connected()`"
+    if is_sync:
+        remedy = f"raise `postseal device sync --retry-for`, or {remedy}"
     if status in _RETRY_STATUSES:
-        return f"{error.advice} Under a strict rate limit, {remedy}."
+        return f"{error.advice} If the device uses short runs under a strict rate limit, {remedy}."
     if isinstance(error, TimedOut):
-        return f"{error.advice} If responses take over a minute, {remedy}."
+        return f"{error.advice} If the device uses short runs and responses take over a minute, {remedy}."
     return error.advice if status in _GENERAL_STATUSES else f"{error.advice} A proxy must allow {request}.".lstrip()
 
 
