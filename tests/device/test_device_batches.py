@@ -8,7 +8,7 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
-from hostile import answer
+from hostile import answer, problem
 from intercepting import BATCH, CLAIM, PAGE, refusing, sync_repeatedly, through
 from plane import Plane, beat, send
 
@@ -106,6 +106,33 @@ def test_a_rate_limit_that_lets_every_fourth_request_pass_does_not_shrink_batche
         sync_repeatedly(device, 30)
     assert plane.cursor("sensor") == (300, 300)
     assert min(sizes[:-4]) > batches.FIRST_BATCH_BYTES // 2
+
+
+@pytest.mark.parametrize("projects", [("apollo", "zeus")])
+@pytest.mark.parametrize("per_sync", [1, 2])
+def test_no_project_starves_another_under_the_services_rate_limit(plane: Plane, device: Device, per_sync: int):
+    """Regression: a batch needed all its permits at once, while another project took them one by one."""
+    device.send_all([Event("heartbeat", beat(number), project="apollo") for number in range(1, 101)])
+    permits = 0
+
+    def limit(body: bytes) -> bytes | None:
+        nonlocal permits
+        if len(body.split()) > permits:
+            return answer("429 X", problem("sync_rate_limited", retryable=True))
+        permits -= len(body.split())
+        return None
+
+    with through(device, plane, limit) as sizes:
+        for number in range(1, 13):
+            permits += per_sync
+            device.send("heartbeat", beat(number), project="zeus")
+            with suppress(Unreachable):
+                device.sync(retry_for_s=0)
+        assert min(plane.cursor("sensor", project)[0] for project in ("apollo", "zeus")) >= 4
+        permits, sizes[:] = 1_000, []
+        device.sync(retry_for_s=0)
+    assert (plane.cursor("sensor"), plane.cursor("sensor", "zeus")) == ((100, 100), (12, 12))
+    assert max(sizes) > batches.FIRST_BATCH_BYTES // 2  # The batches have grown again.
 
 
 @pytest.mark.parametrize(

@@ -119,6 +119,8 @@ class BatchSize:
     3. After a timeout the limit starts again at its minimum. For a while it does not exceed a similar size that worked.
     4. If even a probe times out or is throttled, the size was not the cause, and the earlier limit returns.
     5. On a link with high latency, a batch counts as quick if it takes at most a second longer than `latency_s`.
+    6. A batch that the service's rate limit refuses shrinks to a quarter. It needs all its permits at once, so other
+       projects of the device would take them first with smaller batches.
     """
 
     def __init__(self) -> None:
@@ -152,6 +154,11 @@ class BatchSize:
         if is_quick and self.may_time_out(size_bytes):
             self.timed_out_bytes = math.inf
         self.arrived_bytes, self._failures = max(self.arrived_bytes, size_bytes), 0
+
+    def on_too_few_permits(self, events: Sequence[PendingEvent]) -> None:
+        """Shrink the limit. It doubles again as soon as batches arrive."""
+        if len(events) > 1:
+            self.max_bytes = count_bytes(events) // 4
 
     def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost, *, is_probe: bool) -> None:
         """Adapt the limit. Raises `error` if the project must pause instead."""

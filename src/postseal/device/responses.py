@@ -89,7 +89,8 @@ class Response:
             advice = f"{RETRIES} {remedy}."
             detail = f" ({printable(self.problem.detail).rstrip('.')})" if self.problem.detail else ""
             cause = self.reason + (detail if self.reason in (Reason.UNAVAILABLE, Reason.METHOD_NOT_ALLOWED) else "")
-            raise Unreachable(f"the service {action}: {cause}", self.retry_after_s, advice, code="refused")
+            failure = TooFewPermits if self.reason == Reason.SYNC_RATE_LIMITED else Unreachable
+            raise failure(f"the service {action}: {cause}", self.retry_after_s, advice, code="refused")
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
         except (ValueError, RecursionError):
@@ -111,6 +112,10 @@ def printable(detail: str) -> str:
 
 class TooLarge(RequestLost):
     """The service or a proxy has named the request's size as the cause."""
+
+
+class TooFewPermits(Unreachable):
+    """The service's own rate limit has refused the request. A batch needs a permit for each event."""
 
 
 class ForeignResponse(RequestLost):

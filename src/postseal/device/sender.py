@@ -30,7 +30,7 @@ from postseal.device.http import NEW_CODE, NEW_NAME, RESPONSE_TIMEOUT_S, Backoff
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.logs import log
 from postseal.device.outbox import RESTORED, Outbox, Stream
-from postseal.device.responses import HiddenRefusal, Response, Unsigned, advise_on_request
+from postseal.device.responses import HiddenRefusal, Response, TooFewPermits, Unsigned, advise_on_request
 from postseal.device.store import Store, retry_repaired
 from postseal.device.system import start_timer
 from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
@@ -209,6 +209,7 @@ class Sender:
         self.batcher = Batcher(outbox, project)
         self.pause: Pause | None = None  # Set from a failed attempt until the next progress.
         self.checked_s = time.monotonic()  # The start of the last routine check of the stream.
+        self._delivered_s = 0.0  # When a batch last reached the service.
         self.check_error: Unreachable | None = None
         self.is_retired = False  # An idle stream gets no verdict that would block it.
         self.compared_ms = 0  # When the stream was last compared with the service's.
@@ -237,6 +238,11 @@ class Sender:
         """Why the project or one of its events waits."""
         pauses = filter(None, [self.pause, *self.batcher.paused.values()])
         return next((pause.error for pause in pauses), self.batcher.failure)
+
+    @property
+    def limited_since_s(self) -> float:
+        """The time of the last delivered batch if the service's rate limit has paused the project, or infinity."""
+        return self._delivered_s if (pause := self.pause) and isinstance(pause.error, TooFewPermits) else math.inf
 
     def request_reconcile(self) -> None:
         """Compare the stream with the service's again, even if no event is pending."""
@@ -515,6 +521,9 @@ class Sender:
             started_s = time.monotonic()
             try:
                 result = self._post(job, events)
+            except TooFewPermits:
+                self.batcher.size.on_too_few_permits(events)
+                raise
             except RequestLost as error:
                 if job.stop.is_set():  # An abandoned request says nothing about the events.
                     raise
@@ -540,7 +549,7 @@ class Sender:
                 error = RequestLost(f"an event was damaged in transit ({verdict.reason})", advice=advice)
                 job.http.leave_address(error)
                 raise error
-        job.has_delivered = True
+        job.has_delivered, self._delivered_s = True, time.monotonic()
         return result
 
     def _add_control(self, event: PendingEvent) -> None:

@@ -266,7 +266,8 @@ class Syncer:
 
         With `on_round`, other projects that become due get jobs too. Those are abandoned when the wait ends.
         """
-        streams = sorted(self._streams(), key=lambda each: not each[1].pending)  # Events go before mere checks.
+        # Events go before mere checks. Under the service's rate limit, the project that has waited longest goes first.
+        streams = sorted(self._streams(), key=lambda each: (not each[1].pending, each[0].limited_since_s))
         waiting = [sender for sender, stream in streams if sender.needs_sync(stream)]
         awaited, jobs, ended = set(waiting), dict[Sender, Job](), queue.SimpleQueue[Sender]()
         started_s, round_ends_s, turns = time.monotonic(), time.monotonic() + ROUND_S, list[Job]()
