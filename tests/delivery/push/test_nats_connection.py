@@ -1,11 +1,13 @@
 """The connection that a tenant's attempts to publish to NATS share."""
 
 import asyncio
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from nats.aio.transport import TcpTransport
 from receivers import to
 from structlog.testing import capture_logs
 
@@ -128,3 +130,29 @@ async def test_closing_releases_the_socket_of_a_stalled_broker(monkeypatch: pyte
         is_open = sock.fileno() >= 0
         writers[0].transport.abort()
     assert not is_open
+
+
+@pytest.mark.anyio
+async def test_connecting_does_not_need_the_private_names_of_the_transport(monkeypatch: pytest.MonkeyPatch):
+    class Renamed:
+        def __init__(self) -> None:
+            self.transport = TcpTransport()
+
+        def __getattr__(self, name: str) -> object:
+            if name.startswith("_"):
+                raise AttributeError(name)
+            return getattr(self.transport, name)
+
+    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            writer.write(b'INFO {"max_payload":1024}\r\n')
+            await reader.readuntil(b"PING\r\n")
+            writer.write(b"PONG\r\n")
+            await reader.read()
+
+    monkeypatch.setattr("nats.aio.client.TcpTransport", Renamed)
+    async with await asyncio.start_server(accept, "127.0.0.1", 0) as server:
+        client = await broker.connect(f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        is_connected = client.is_connected
+        await broker.close(client)
+    assert is_connected
