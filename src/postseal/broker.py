@@ -17,6 +17,7 @@ from postseal.urls import split_server_url
 
 if TYPE_CHECKING:
     from nats.aio.client import Client
+    from nats.aio.msg import Msg
 
 DEFAULT_PORT = 4222
 CONNECT_TIMEOUT_S = 5
@@ -25,6 +26,11 @@ PING_EVERY_S = 10  # Two missed responses close the connection.
 CLOSE_TIMEOUT_S = 1.0
 URL_SEPARATOR = re.compile(r",\s*(?=\w+://)")  # A password can contain a comma, but no slash.
 STATUS_LINE = re.compile(rb"NATS/1\.0 (\d{3})")
+DENIAL = re.compile(r'permissions violation for (?:subscription|publish to "(?P<subject>[^"]*))')  # In lower case.
+
+
+class Denied(Exception):
+    """The broker's permissions forbid an action. The message is the action: "publish" or "subscribe"."""
 
 
 def check_url(url: str) -> None:
@@ -43,11 +49,19 @@ def check_url(url: str) -> None:
     )
 
 
-def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> "Client":
+def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> "Client":  # noqa: C901 - a class
     from nats.aio.client import Client  # noqa: PLC0415
 
     class GuardedClient(Client):
-        """Limits parsing, because a publisher chooses the headers and the library parses them on the event loop."""
+        """Limits parsing, because a publisher chooses the headers and the library parses them on the event loop.
+
+        A denial by the broker becomes `last_error`. It also fails the requests that it concerns, which would time out.
+        """
+
+        def __init__(self) -> None:
+            super().__init__()
+            self._subjects: dict[asyncio.Timeout, str] = {}  # Of the requests in flight.
+            self._may_subscribe = True
 
         @property
         def ssl_context(self) -> ssl.SSLContext:
@@ -59,6 +73,32 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
                 transport = cast("Any", self._transport)._io_writer.transport  # noqa: SLF001
                 transport.get_protocol()._over_ssl = transport.get_extra_info("sslcontext") is not None  # noqa: SLF001
             return super()._connect_command()
+
+        async def request(self, subject: str, *arguments: Any, **options: Any) -> "Msg":
+            if self._may_subscribe:
+                scope = asyncio.timeout(None)
+                try:
+                    async with scope:
+                        self._subjects[scope] = subject.lower()
+                        return await super().request(subject, *arguments, **options)
+                except TimeoutError:
+                    if not scope.expired():
+                        raise
+                finally:
+                    del self._subjects[scope]
+            if self._may_subscribe:
+                raise Denied("publish")
+            await close(self)  # The library subscribes to its inbox only once, so no later request could succeed.
+            raise Denied("subscribe")
+
+        async def _process_err(self, err_msg: str) -> None:
+            await super()._process_err(err_msg)
+            if denial := DENIAL.search(err_msg):
+                self._err = Denied("publish" if denial["subject"] else "subscribe")
+                self._may_subscribe &= bool(denial["subject"])
+                for scope, subject in self._subjects.items():
+                    if denial["subject"] in (None, subject) and not scope.expired():
+                        scope.reschedule(0)
 
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
             status = STATUS_LINE.match(headers or b"")
@@ -149,6 +189,8 @@ def describe(error: Exception) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         remedy = advise_on_cert_file() or "check it, or set SSL_CERT_FILE and restart"
         return f"the broker's certificate is refused ({error.verify_message}): {remedy}"
+    if isinstance(error, Denied):
+        return f"the broker denies the permission to {error}: allow the subject that the broker's log names"
     if isinstance(error, errors.Error) and "authorization" in str(error).lower():
         return "the broker refuses the login: check the user and password in nats_url"
     for kind, cause in (

@@ -102,6 +102,12 @@ class Broker:
         self.process.kill()
         self.process.wait()
 
+    def restrict(self, permissions: str) -> None:
+        """Replace the permissions of the user `service`. They apply a moment later, also to open connections."""
+        user = f"{{user: service, password: secret, permissions: {{{permissions}}}}}]"
+        self.config.write_text(re.sub(r"\{user: service.*]", user, self.config.read_text()))
+        self.process.send_signal(signal.SIGHUP)
+
     def send_raw(self, user: str, commands: bytes) -> bytes:
         """Send commands that the client library would refuse to send. Return the broker's first response."""
         with socket.create_connection(("127.0.0.1", self.port), WAIT_LIMIT_S) as raw, raw.makefile("rb") as lines:
@@ -628,6 +634,90 @@ async def test_sender_logs_a_missing_stream_once_for_each_tenant(broker: Broker)
                 await sender.send(push(tenant))
     assert [(line["event"], line["tenant"]) for line in logged] == [("attempt_failed", each) for each in "ab"]
     assert "no stream POSTSEAL_DELIVERIES_a" in logged[0]["advice"]
+
+
+async def test_sender_names_both_size_limits(broker: Broker, client: Client):
+    subjects = ["postseal.deliveries.a.>"]
+    await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=subjects, max_msg_size=100)
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        for size_bytes in (101, client.max_payload):
+            failed = await sender.send(push("a", body=bytes(size_bytes)))
+            assert failed.status == 413
+            assert re.search("max_payload.*max_msg_size", str(failed.advice))
+
+
+async def test_a_denied_subject_fails_at_once_and_alone(broker: Broker, client: Client):
+    """Regression: the attempt waited for its timeout, and then blamed a silent broker."""
+    broker.restrict('publish: {deny: "postseal.deliveries.a.apollo.denied"}')
+    until(lambda: b"Violation" in broker.send_raw("service", b"PUB postseal.deliveries.a.apollo.denied 0\r\n\r\n"))
+    for tenant in "ab":
+        subjects = [f"postseal.deliveries.{tenant}.>"]
+        await client.jetstream().add_stream(name=f"POSTSEAL_DELIVERIES_{tenant}", subjects=subjects)
+    async with configured_sender(Settings(nats_url=broker.url), 2) as sender:
+        for _ in range(2):
+            denied, *others = await asyncio.gather(*map(sender.send, [push("a", "nats:denied"), push("a"), push("b")]))
+            assert (denied.code, denied.ours) == (Code.CONNECT_FAILED, True)
+            assert "denies the permission to publish" in str(denied.advice)
+            assert all(each.delivered for each in others)
+
+
+@pytest.mark.parametrize("was_connected", [False, True])
+async def test_sender_reports_a_denied_inbox_until_it_is_allowed(broker: Broker, client: Client, was_connected: bool):
+    def is_denied() -> bool:
+        return b"Violation" in broker.send_raw("service", b"SUB _INBOX.a 1\r\n")
+
+    await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        if was_connected:
+            assert (await sender.send(push("a"))).delivered
+        broker.restrict('subscribe: {deny: "_INBOX.>"}')
+        await until_async(lambda: is_denied() and bool(client.last_error))
+        if was_connected:
+            await until_async(lambda: bool(sender._connections["a"]._client.last_error))
+        for denied in await asyncio.gather(sender.send(push("a")), sender.send(push("a"))):
+            assert (denied.code, denied.ours) == (Code.CONNECT_FAILED, True)
+            assert "denies the permission to subscribe" in str(denied.advice)
+        broker.restrict("")
+        until(lambda: not is_denied())
+        assert (await sender.send(push("a"))).delivered
+
+
+@pytest.mark.parametrize(
+    ("action", "subject"),
+    [
+        ("subscribe", "_INBOX.>"),
+        ("publish", "$JS.API.>"),
+        ("publish", inbound.PULL_SUBJECT),
+        ("publish", "postseal.verdicts.>"),
+    ],
+)
+async def test_consumer_logs_a_denial_and_resumes(
+    plane: Plane, broker: Broker, key: ServiceKey, action: str, subject: str
+):
+    """Regression: the log blamed a silent broker, or said nothing."""
+    with capture_logs() as logged:
+        async with await connections.connect(broker.device_url) as device:
+            broker.restrict(f'{action}: {{deny: "{subject}"}}')
+            async with asyncio.timeout(WAIT_LIMIT_S):
+                while not any(f"denies the permission to {action}" in line.get("why", "") for line in logged):
+                    await device.publish(ACME, Exchange.start(key.public).encrypt_batch(b"Bearer wrong", b"{"))
+                    await asyncio.sleep(0.05)
+            broker.restrict("")
+            await until_async(lambda: [each for each in logged if "nats_" in each["event"]][-1].get("why") is None)
+            assert await ask(device, key, "wrong", b"{") == ["unauthenticated"]
+
+
+@pytest.mark.parametrize(("action", "subject"), [("publish", "envelopes.*"), ("subscribe", "verdicts.*.*")])
+async def test_device_reports_a_denial_and_uses_http(
+    home: Path, device: Device, broker: Broker, action: str, subject: str
+):
+    broker.close()
+    broker.config.write_text(broker.config.read_text().replace(f'"postseal.{subject}"', '"other"'))
+    broker.start()
+    send(device, 1)
+    assert device.sync().acknowledged == 1
+    [condition] = Device.inspect(home).conditions
+    assert f"denies the permission to {action}" in condition.text
 
 
 async def test_sender_ignores_a_large_reply(broker: Broker, client: Client):

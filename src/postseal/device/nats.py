@@ -149,6 +149,8 @@ class NatsClient(HttpClient):
             await client.publish(self._subject, message)
             deadline_s = time.monotonic() + REPLY_TIMEOUT_S
             while time.monotonic() < deadline_s:
+                if isinstance(client.last_error, broker.Denied):
+                    raise client.last_error
                 with suppress(TimeoutError, CryptoError, ValueError):  # A forged reply is ignored.
                     return exchange.decrypt_reply((await replies.next_msg(POLL_S)).data)
             raise Unreachable("the service did not reply: check its log, the broker and the user's permissions")

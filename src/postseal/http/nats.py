@@ -94,11 +94,14 @@ class NatsConsumer:
             try:
                 await self._consume(await broker.connect(self._url))
             except Exception as error:  # noqa: BLE001 - no failure of the broker may stop HTTP
-                cause: dict[str, object] = {"why": broker.describe(error), "code": getattr(error, "err_code", None)}
-                if self._is_connected or cause != self._logged:
-                    _log.warning("nats_unavailable", **cause)
-                self._is_connected, self._logged = False, cause
+                self._log_failure(error)
             await asyncio.sleep(RETRY_S)
+
+    def _log_failure(self, error: Exception) -> None:
+        cause: dict[str, object] = {"why": broker.describe(error), "code": getattr(error, "err_code", None)}
+        if self._is_connected or cause != self._logged:
+            _log.warning("nats_unavailable", **cause)
+        self._is_connected, self._logged = False, cause
 
     async def _consume(self, client: "Client") -> None:
         # The library's `fetch` is not used. It would mistake a publisher's Status header for the broker's. It also
@@ -109,6 +112,7 @@ class NatsConsumer:
             await client.subscribe(inbox, cb=arrived.put)
             await ensure_consumer(client)
             while True:
+                earlier_error = client.last_error
                 await client.publish(PULL_SUBJECT, pull, reply=inbox)
                 try:
                     async with asyncio.timeout(CHECK_EVERY_S):  # The broker does not report every expired pull.
@@ -116,9 +120,11 @@ class NatsConsumer:
                 except TimeoutError:
                     self._caught_up.set()  # Another process may have taken the backlog.
                     await ensure_consumer(client)  # The check also detects a dead connection.
-                if not self._is_connected:
+                if isinstance(client.last_error, broker.Denied) and client.last_error is not earlier_error:
+                    self._log_failure(client.last_error)  # Keep consuming: it may concern only one tenant's verdicts.
+                elif not self._is_connected:
                     _log.info("nats_connected")
-                self._is_connected = True
+                    self._is_connected = True
         finally:
             await broker.close(client)
 

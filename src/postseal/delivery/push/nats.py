@@ -37,7 +37,9 @@ MESSAGE_TOO_LARGE, STORE_FAILED = 10054, 10077  # JetStream's error codes. A ful
 _log = structlog.get_logger("postseal.nats")
 
 _TOO_LARGE = AttemptResult(
-    Code.STATUS_4XX, status=HTTPStatus.REQUEST_ENTITY_TOO_LARGE, advice="Raise the broker's limit for message sizes."
+    Code.STATUS_4XX,
+    status=HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+    advice="The message is too large. Raise the broker's max_payload, or the stream's max_msg_size.",
 )
 
 
