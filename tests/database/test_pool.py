@@ -12,6 +12,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock
 
 import psycopg
@@ -24,7 +25,7 @@ from fleet import as_owner, enrol
 from postseal import limits, logs
 from postseal.database import pool, session, transaction
 from postseal.database.access import Access, connect_at_startup
-from postseal.database.exchange import Statement, exchange
+from postseal.database.exchange import Call, Statement, exchange
 from postseal.database.pool import Connection, Database, Part, Shares, connect
 from postseal.errors import Unavailable
 from postseal.ingest.store import BEGIN_GROUP
@@ -91,6 +92,17 @@ async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkey
         assert connection.prepare_threshold is None
 
 
+async def read_in(flow: str, connection: Connection, read: Call) -> list[tuple[Any, ...]]:
+    """Return the rows of `read` in one of the three kinds of transaction."""
+    if flow == "transaction":
+        results = await transaction.in_transaction(connection, lambda each: exchange(each, [read]))
+    elif flow == "exchange":
+        results = await transaction.in_one_exchange(connection, [read])
+    else:
+        results = await exchange(connection, [*BEGIN_GROUP, read])
+    return results[-1].rows
+
+
 @pytest.mark.parametrize("flow", ["transaction", "exchange", "group"])
 async def test_a_transaction_behind_a_pooler_has_the_settings_of_its_session(shared_access: Access, flow: str):
     """Regression: on a new server connection, the statement of a departed caller kept running."""
@@ -98,13 +110,31 @@ async def test_a_transaction_behind_a_pooler_has_the_settings_of_its_session(sha
     read = Statement("SELECT name, current_setting(name) FROM pg_settings")()
     async with await connect(shared_access.of(Part.INGEST), prepare=False) as connection:
         await connection.execute("RESET ALL; SET IntervalStyle = iso_8601; SET array_nulls = off")
-        if flow == "transaction":
-            results = await transaction.in_transaction(connection, lambda each: exchange(each, [read]))
-        elif flow == "exchange":
-            results = await transaction.in_one_exchange(connection, [read])
-        else:
-            results = await exchange(connection, [*BEGIN_GROUP, read])
-        assert dict(results[-1].rows).items() >= wanted.items()
+        assert dict(await read_in(flow, connection, read)).items() >= wanted.items()
+
+
+LEFT_BEHIND = """
+CREATE TEMP TABLE payloads (LIKE postseal.payloads);
+CREATE TEMP TABLE pg_depend ();
+CREATE DOMAIN pg_temp.uuid AS boolean;
+SET synchronous_commit = local;
+SET search_path = pg_temp, pg_catalog
+"""
+READ_STATE = """
+SELECT 'payloads'::regclass = 'postseal.payloads'::regclass, 'uuid'::regtype = 'pg_catalog.uuid'::regtype,
+       current_setting('synchronous_commit')
+"""
+
+
+@pytest.mark.parametrize("flow", ["transaction", "exchange", "group"])
+async def test_a_transaction_ignores_what_another_client_of_a_pooler_left_behind(access: Access, flow: str):
+    """Regression: the payloads of acknowledged events went to a temporary table."""
+    read = Statement(READ_STATE)()
+    with as_owner(access) as owner:
+        owner.execute(f"GRANT TEMPORARY ON DATABASE {owner.info.dbname} TO postseal_ingest".encode())
+    async with await connect(access.of(Part.INGEST), prepare=False) as connection:
+        await connection.execute(LEFT_BEHIND)
+        assert await read_in(flow, connection, read) == [(True, True, "on")]
 
 
 async def test_an_unresponsive_first_host_does_not_delay_connecting(

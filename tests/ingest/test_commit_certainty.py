@@ -20,8 +20,7 @@ from wire_proxy import Fault, WireProxy, proxied
 from fleet import Device, as_owner, enrol, locked_stream, stored
 from postseal import limits
 from postseal.database.access import Access
-from postseal.database.exchange import Statement
-from postseal.database.transaction import BEGIN_WITH_INDEX_PLANS, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
+from postseal.database.transaction import SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT, begin_with
 from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
 from postseal.feed.polls import LongPolls
 from postseal.ingest import commit, store
@@ -160,7 +159,7 @@ def shorter(bound: LiteralString, from_: LiteralString) -> Generator[None]:
     changed = SET_BOUNDS_AND_PLANS.replace(f"'{bound}', '{from_}'", f"'{bound}', '150ms'")
     assert changed != SET_BOUNDS_AND_PLANS
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(store, "BEGIN_GROUP", (BEGIN_WITH_INDEX_PLANS[0], Statement(changed)()))
+        patched.setattr(store, "BEGIN_GROUP", begin_with(changed))
         yield
 
 

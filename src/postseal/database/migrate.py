@@ -19,7 +19,7 @@ from psycopg import sql
 
 from postseal.database.embedded import make_data_folder
 from postseal.database.pool import Part
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, SET_SEARCH_PATH, Connection
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, replace_private
 from postseal.process import exit_if_signalled
@@ -242,7 +242,7 @@ def _lock(connection: psycopg.Connection) -> bool:
 def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) -> None:
     owner = f"{prefix}_owner"
     _execute(connection, "GRANT CREATE ON DATABASE {} TO {}", connection.info.dbname, owner)
-    _execute(connection, "SET ROLE {}; SET search_path = postseal", owner)
+    _execute(connection, "SET ROLE {}; SET search_path = postseal, pg_temp", owner)
     try:
         timeout_ms = INDEX_TIMEOUT_MS if migration.indexes else LOCK_TIMEOUT_MS
         connection.execute(sql.SQL("SET lock_timeout = {}").format(timeout_ms))
@@ -517,7 +517,7 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
 
     # Take the migration lock, because GRANT locks nothing and fails if another transaction changes the same privileges.
     with nullcontext() if is_dry_run else _migration_lock(connection), connection.transaction():
-        connection.execute("SET LOCAL search_path = postseal")
+        connection.execute(SET_SEARCH_PATH)
         missing, hidden = find_missing(), connection.execute(RESTRICTED, _listed_tables()).fetchall()
         for table, policy in connection.execute(POLICIES, [[table for table, _ in hidden]]):
             if f"CREATE POLICY {policy} ON {table} " not in text:

@@ -40,6 +40,9 @@ INTERRUPT_STEPS = 50
 
 # A standby refuses READ WRITE before any work is done, so the pool can repeat the work on the primary.
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
+# Another client of a pooler may have left temporary tables or types, which come first unless the path lists pg_temp.
+# This is a statement of its own, because PostgreSQL resolves a statement's names before it runs any `set_config`.
+SET_SEARCH_PATH: LiteralString = "SET LOCAL search_path = postseal, pg_temp"
 # With `row_security` off, row-level security causes an error. Otherwise a hidden row, such as a legal hold, would look
 # absent. The policies of `intents` need the setting on. A role that reads `intents` therefore gets it on, unless
 # row-level security restricts the role on another table. Unlike pg_class, pg_depend has an index on the schema.
@@ -72,14 +75,16 @@ SET_SESSION: LiteralString = """
 REPEAT_SESSION: LiteralString = ", " + SET_SESSION.format(local="true")
 """A pooler may run each transaction in another session, which lacks the settings of `session.SET_UP`."""
 # The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
-# turns `synchronous_commit` on, because a session that connected while it was off keeps that value after it is fixed.
+# resets `synchronous_commit`, which another client of a pooler may have lowered. If it is then off, the transaction
+# turns it on, because a session that connected while it was off keeps that value after it is fixed.
 # A higher `client_min_messages` would hide the warning of an unconfirmed commit.
 SET_BOUNDS: LiteralString = f"""
-SELECT set_config('search_path', 'postseal', true), set_config('client_min_messages', 'warning', true),
+SELECT set_config('client_min_messages', 'warning', true),
        set_config('row_security', {ROW_SECURITY}, true), set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
        set_config('statement_timeout', '{STATEMENT_TIMEOUT}', true),
        set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
-       CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END,
+       CASE WHEN set_config('synchronous_commit', NULL, true) = 'off'
+            THEN set_config('synchronous_commit', 'on', true) END,
        CASE WHEN current_setting('server_version_num')::int >= 170000
             THEN set_config('transaction_timeout', '{TRANSACTION_TIMEOUT}', true) END
 """
@@ -129,10 +134,15 @@ class CommitWitness:
             raise Unavailable("the connection was given up during the commit: check the database and the network")
 
 
-BEGIN_WITH_INDEX_PLANS: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS_AND_PLANS, if_unprepared=REPEAT_SESSION)())
+def begin_with(bounds: LiteralString) -> tuple[Call, Call, Call]:
+    """Return the calls that begin a transaction. `bounds` is SET_BOUNDS or a variant of it."""
+    return Statement(BEGIN)(), Statement(SET_SEARCH_PATH)(), Statement(bounds, if_unprepared=REPEAT_SESSION)()
+
+
+BEGIN_WITH_INDEX_PLANS: Final = begin_with(SET_BOUNDS_AND_PLANS)
 """Begins a transaction with timeouts and with plans that use indexes."""
 COMMIT: Final = Statement("COMMIT")()
-_BEGIN_WITH_DEFAULT_PLANS: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS, if_unprepared=REPEAT_SESSION)())
+_BEGIN_WITH_DEFAULT_PLANS: Final = begin_with(SET_BOUNDS)
 ROLLBACK: Final = Statement("ROLLBACK")()
 _FIND_WRITES: Final = Statement("SELECT true WHERE pg_current_xact_id_if_assigned() IS NOT NULL")()
 # A fence needs no lock: after setting it, `postseal tenant move` waits for the transactions that began earlier.

@@ -17,11 +17,11 @@ from postseal.database.transaction import (
     BEGIN_WITH_INDEX_PLANS,
     COMMIT,
     LOCK_TIMEOUT,
-    REPEAT_SESSION,
     SET_BOUNDS_AND_PLANS,
     SET_PLANS,
     CommitWitness,
     Connection,
+    begin_with,
 )
 from postseal.errors import Reason
 from postseal.registry.authentication import VerifiedIdentity
@@ -149,7 +149,7 @@ GROUP_LOCK_TIMEOUT: LiteralString = "200ms"
 GROUP_BOUNDS: LiteralString = SET_BOUNDS_AND_PLANS.replace(
     f"'lock_timeout', '{LOCK_TIMEOUT}'", f"'lock_timeout', '{GROUP_LOCK_TIMEOUT}'"
 )
-BEGIN_GROUP = (BEGIN_WITH_INDEX_PLANS[0], Statement(GROUP_BOUNDS, if_unprepared=REPEAT_SESSION)())
+BEGIN_GROUP = begin_with(GROUP_BOUNDS)
 
 _LOCK_STREAMS = Statement(LOCK_STREAMS)
 _LOCK_FREE_STREAMS = Statement(f"{LOCK_STREAMS} SKIP LOCKED")
@@ -171,7 +171,7 @@ async def open_group(
     refused = list({entry.caller.tenant for entry in entries if isinstance(entry, AuditOnly)})
     read_fences = [_READ_FENCES(tenants=arrays.texts(refused))] if refused else []
     if not arrivals:
-        _, _, *fences = await exchange(connection, [*BEGIN_WITH_INDEX_PLANS, *read_fences])
+        _, _, _, *fences = await exchange(connection, [*BEGIN_WITH_INDEX_PLANS, *read_fences])
         group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
         return group
     streams = list({each.stream for each in arrivals})
@@ -191,7 +191,7 @@ async def open_group(
         event_ids=arrays.uuids([each.event_id for each in arrivals]),
         hashes=arrays.uuids([each.idempotency_hash for each in arrivals]),
     )
-    _, _, locked, states, found, *fences = await exchange(connection, [*begin, lock, read, look_up, *read_fences])
+    _, _, _, locked, states, found, *fences = await exchange(connection, [*begin, lock, read, look_up, *read_fences])
     group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
     with_archive: set[StreamKey] = set()
     for row in locked.rows:

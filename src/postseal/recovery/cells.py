@@ -40,7 +40,7 @@ STANDBY_POLL_S = 0.1
 # The join leaves out the settings that an older PostgreSQL lacks.
 LONG_WORK: LiteralString = """
 SELECT set_config(name, value, {is_local}) FROM pg_settings JOIN (VALUES
-    ('search_path', 'postseal'), ('row_security', 'off'), ('quote_all_identifiers', 'off'),
+    ('search_path', 'postseal, pg_temp'), ('row_security', 'off'), ('quote_all_identifiers', 'off'),
     ('jit', 'off'), ('work_mem', '64MB'), ('cursor_tuple_fraction', '1'),
     ('lock_timeout', {lock}), ('statement_timeout', '0'), ('transaction_timeout', '0'),
     ('idle_in_transaction_session_timeout', {idle}), ('idle_session_timeout', {idle})
