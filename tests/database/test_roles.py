@@ -1,6 +1,7 @@
 """Each service role has only the privileges that it needs."""
 
 import re
+from datetime import timedelta
 from typing import Any
 
 import psycopg
@@ -12,6 +13,7 @@ from postseal.database.access import Access
 from postseal.database.migrate import compare_grants, listed_grants, migrations
 from postseal.database.pool import Part, connect
 from postseal.database.transaction import in_transaction
+from postseal.registry.feed import MIN_AGE
 
 DENIED = errors.InsufficientPrivilege
 
@@ -85,6 +87,9 @@ CANNOT: dict[Part, list[str]] = {
         "UPDATE keys SET public_key = ''",
         "DELETE FROM devices",
         "SELECT payload FROM payloads",
+        "UPDATE payloads SET expires_at = now()",
+        "UPDATE delivery_expiries SET sequence = 1",
+        "DELETE FROM delivery_expiries",
         "SELECT encrypted FROM destination_secrets",
         "UPDATE destination_secrets SET encrypted = ''",
         "UPDATE destinations SET stream = 0",
@@ -152,6 +157,8 @@ CANNOT: dict[Part, list[str]] = {
         "SELECT * FROM payloads",
         "UPDATE payloads SET expires_at = now()",
         "SELECT FROM payloads FOR UPDATE",
+        "UPDATE expired_payloads SET sequence = 1",
+        "UPDATE delivery_expiries SET expires_at = now()",
         "TRUNCATE payloads",
         "INSERT INTO payloads VALUES ('acme', 1, 1, NULL, '', '')",
         "SELECT FROM identities",
@@ -170,7 +177,7 @@ CANNOT: dict[Part, list[str]] = {
         "SELECT reason FROM holds",
         *(
             statement.format(table)
-            for table in TABLES - {"payloads", "feed_ranges"}
+            for table in TABLES
             for statement in ("DELETE FROM {}", "INSERT INTO {} DEFAULT VALUES", "TRUNCATE {}")
         ),
     ],
@@ -209,6 +216,44 @@ def test_forbidden_statements_fail_with_insufficient_privilege(shared_access: Ac
         for statement in statements:
             with pytest.raises(DENIED):  # a failure shows the statement in its locals
                 connection.execute(statement.encode())
+
+
+RETAINED = """
+INSERT INTO tenants VALUES ('free'), ('held');
+INSERT INTO holds (tenant, hold, reason, account) VALUES ('held', 'case', '', '');
+INSERT INTO payloads (tenant, stream, sequence, expires_at, payload, signature, delivery) VALUES
+    ('free', 1, 1, '2000-01-01', '', '', NULL), ('free', 1, 2, '9000-01-01', '', '', NULL),
+    ('free', 2, 3, NULL, '', '', gen_random_uuid()), ('held', 3, 4, '2000-01-01', '', '', NULL);
+"""
+
+
+def test_the_sweep_role_deletes_only_expired_payloads_without_a_legal_hold(access: Access):
+    with as_owner(access) as owner, as_part(access, Part.SWEEP) as sweep:
+        owner.execute(RETAINED)
+        assert sweep.execute("DELETE FROM expired_payloads RETURNING sequence").fetchall() == [(1,)]
+
+
+def test_the_sweep_role_deletes_only_old_feed_ranges(access: Access):
+    insert = "INSERT INTO feed_ranges VALUES ('acme', 'apollo', %s, 1, 1, 1, now() - %s, false)"
+    with as_owner(access) as owner, as_part(access, Part.SWEEP) as sweep:
+        owner.cursor().executemany(insert, [(1, MIN_AGE), (2, MIN_AGE - timedelta(hours=1))])
+        sweep.execute("DELETE FROM old_feed_ranges")
+        assert sweep.execute("SELECT last_position FROM feed_ranges").fetchall() == [(2,)]
+
+
+def test_an_old_snapshot_does_not_let_the_sweep_role_evade_a_legal_hold(access: Access):
+    with as_owner(access) as owner, as_part(access, Part.SWEEP) as sweep:
+        sweep.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        owner.execute("INSERT INTO tenants VALUES ('held'); INSERT INTO payloads VALUES ('held', 1, 1, now(), '', '')")
+        assert sweep.execute("SELECT FROM payloads").rowcount == 1
+        owner.execute("INSERT INTO holds (tenant, hold, reason, account) VALUES ('held', 'case', '', '')")
+        assert sweep.execute("DELETE FROM expired_payloads").rowcount == 0
+
+
+def test_the_admin_role_sets_the_expiry_only_of_deliveries(access: Access):
+    with as_owner(access) as owner, as_part(access, Part.ADMIN) as admin:
+        owner.execute(RETAINED)
+        assert admin.execute("UPDATE delivery_expiries SET expires_at = now() RETURNING sequence").fetchall() == [(3,)]
 
 
 def test_an_application_can_do_nothing_else(application_login: str):

@@ -298,7 +298,7 @@ WITH found AS MATERIALIZED (
       AND coalesce(s.state = 'dead', false)
     RETURNING s.tenant, s.stream, s.sequence, s.attempt, s.code, o.mode
 ), retained AS (
-    UPDATE payloads p SET expires_at = NULL
+    UPDATE delivery_expiries p SET expires_at = NULL
     FROM removed r
     WHERE p.tenant = ANY (ARRAY[r.tenant]) AND p.stream = r.stream AND p.sequence = r.sequence
 ), queued AS (

@@ -78,7 +78,7 @@ WITH ended AS MATERIALIZED (
     JOIN projects p ON p.tenant = ANY (ARRAY[d.tenant]) AND p.project = d.project
     JOIN tenants t ON t.tenant BETWEEN e.tenant AND e.tenant
 ), timed AS (
-    UPDATE payloads p SET expires_at = k.expires_at
+    UPDATE delivery_expiries p SET expires_at = k.expires_at
     FROM kept k
     WHERE p.tenant = ANY (ARRAY[k.tenant]) AND p.stream = k.stream AND p.sequence = k.sequence
 )
@@ -130,8 +130,7 @@ SELECT ARRAY(SELECT tenant FROM locked), (SELECT count(*) FROM candidates),
             ELSE '' END
 """
 
-# Each tenant gets an equal share. The expiry is checked again under the row lock. `coalesce` hides that check from the
-# expiry index, or on a table without statistics the planner would scan all expired payloads for each row.
+# Each tenant gets an equal share. The view checks the legal holds, and checks the expiry again under the row lock.
 DELETE_EXPIRED: LiteralString = """
 WITH expired AS MATERIALIZED (
     SELECT p.tenant, p.stream, p.sequence
@@ -141,11 +140,9 @@ WITH expired AS MATERIALIZED (
         WHERE p.tenant = s.tenant AND p.expires_at <= statement_timestamp()
         ORDER BY p.expires_at LIMIT greatest(%(most)s / cardinality(%(tenants)s::text[]), 1)
     ) AS p
-    WHERE (SELECT true FROM holds h WHERE h.tenant = s.tenant ORDER BY h.hold LIMIT 1) IS NULL
 )
-DELETE FROM payloads p USING expired e
+DELETE FROM expired_payloads p USING expired e
 WHERE p.tenant = ANY (ARRAY[e.tenant]) AND p.stream = e.stream AND p.sequence = e.sequence
-  AND coalesce(p.expires_at <= statement_timestamp(), false)
 """
 
 

@@ -127,7 +127,7 @@ WITH walked AS MATERIALIZED (
         ORDER BY r.last_position LIMIT 1
     ) AS first_kept ON true
 ), removed AS (
-    DELETE FROM feed_ranges WHERE ctid = ANY (ARRAY(
+    DELETE FROM old_feed_ranges WHERE row_id = ANY (ARRAY(
         SELECT r.ctid FROM removable m
         CROSS JOIN LATERAL (
             SELECT ctid FROM feed_ranges WHERE tenant = m.tenant AND project = m.project AND last_position <= m.through

@@ -385,7 +385,10 @@ CREATE TABLE feed_ranges (
     PRIMARY KEY (tenant, project, last_position)
 );
 GRANT SELECT, INSERT ON feed_ranges TO {prefix}_admin, {prefix}_ingest;
-GRANT SELECT, DELETE ON feed_ranges TO {prefix}_sweep;
+GRANT SELECT ON feed_ranges TO {prefix}_sweep;
+-- The interval is MIN_AGE in registry/feed.py.
+CREATE VIEW old_feed_ranges AS SELECT ctid AS row_id FROM feed_ranges WHERE now() - appended_at >= '7 days';
+GRANT SELECT, DELETE ON old_feed_ranges TO {prefix}_sweep;
 
 CREATE TABLE subscriptions (
     tenant       text COLLATE "C" NOT NULL,
@@ -499,9 +502,11 @@ END $$;
 -- The index starts with the tenant, so the sweep can skip a tenant under legal hold without reading its expired rows.
 CREATE INDEX payloads_by_tenant_and_expiry ON payloads (tenant, expires_at) WHERE expires_at IS NOT NULL;
 GRANT SELECT, INSERT ON payloads TO {prefix}_ingest, {prefix}_delivery;
--- Operators set the expiry and the sweep deletes. Neither can read the content.
-GRANT SELECT (tenant, stream, sequence, expires_at), UPDATE (expires_at) ON payloads TO {prefix}_admin;
-GRANT SELECT (tenant, stream, sequence, expires_at), DELETE ON payloads TO {prefix}_sweep;
+GRANT SELECT (tenant, stream, sequence, expires_at) ON payloads TO {prefix}_admin, {prefix}_sweep;
+
+-- No role can change the expiry of an event.
+CREATE VIEW delivery_expiries AS SELECT tenant, stream, sequence, expires_at FROM payloads WHERE delivery IS NOT NULL;
+GRANT SELECT, UPDATE (expires_at) ON delivery_expiries TO {prefix}_admin;
 
 -- A tenant's own payload kinds. A schema is checked before it is stored.
 CREATE TABLE kinds (
@@ -528,6 +533,15 @@ GRANT SELECT, INSERT, DELETE ON holds TO {prefix}_admin;
 GRANT SELECT (tenant, hold) ON holds TO {prefix}_sweep;
 -- Consumers can read expired payloads that a hold keeps.
 GRANT SELECT (tenant) ON holds TO {prefix}_ingest, {prefix}_delivery;
+
+-- The only payloads that a role can delete. The time is the transaction's start, so a snapshot from before a legal hold
+-- cannot delete a payload that expires later. `coalesce` hides the condition from the expiry index, or on a table
+-- without statistics the planner would scan all expired payloads for each row.
+CREATE VIEW expired_payloads AS
+    SELECT tenant, stream, sequence FROM payloads p
+    WHERE coalesce(expires_at <= now(), false)
+      AND (SELECT true FROM holds h WHERE h.tenant = p.tenant ORDER BY h.hold LIMIT 1) IS NULL;
+GRANT SELECT, DELETE ON expired_payloads TO {prefix}_sweep;
 
 
 -- Destinations
