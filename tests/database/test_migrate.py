@@ -142,6 +142,37 @@ def test_new_passwords_invalidate_the_old_ones(empty: Access):
     assert not set(passwords.values()) & set(before.values())
 
 
+@pytest.mark.parametrize("is_superuser", [False, True])
+def test_new_passwords_remove_the_settings_that_a_leaked_login_stored(empty: Access, is_superuser: bool):
+    """Regression: the settings outlasted the remedy, and kept the service from starting."""
+    if not is_superuser:
+        login = empty.prefix
+        with as_owner(empty) as superuser:
+            superuser.execute(f"CREATE ROLE {login} LOGIN CREATEROLE PASSWORD '{login}'".encode())
+            superuser.execute(f"ALTER DATABASE {superuser.info.dbname} OWNER TO {login}".encode())
+        empty = replace(empty, owner=make_conninfo(empty.owner, user=login, password=login))
+    empty.migrate()
+    with psycopg.connect(empty.of(Part.INGEST), autocommit=True) as leaked:
+        leaked.execute("ALTER ROLE CURRENT_USER SET default_transaction_read_only = on")
+        leaked.execute(f"ALTER ROLE CURRENT_USER IN DATABASE {leaked.info.dbname} SET statement_timeout = 1".encode())
+        # Only a superuser could reset this setting by its name, because the owner's session has not loaded PL/pgSQL.
+        leaked.execute("DO $$ BEGIN ALTER ROLE CURRENT_USER SET plpgsql.check_asserts = off; END $$")
+    ran = run_migrate(empty, "--new-passwords")
+    assert (ran.returncode, ran.stderr) == (0, "")
+    assert f"removed the setting statement_timeout=1 of {empty.prefix}_ingest in " in ran.stdout
+    with psycopg.connect(empty.of(Part.INGEST)) as connection:
+        assert connection.execute("SHOW statement_timeout").fetchone() == ("0",)
+    empty.check()
+
+
+def test_resetting_the_roles_keeps_the_embedded_servers_own_setting(empty: Access):
+    empty.migrate()
+    with as_owner(empty) as owner:
+        owner.execute(f"ALTER ROLE {empty.prefix}_admin SET temp_file_limit = -1".encode())
+        assert module.reset_role_settings(owner, empty.prefix, embedded=True) == []
+        assert len(module.reset_role_settings(owner, empty.prefix, embedded=False)) == len(Part)
+
+
 def test_new_passwords_go_to_the_target_of_a_linked_roles_file(empty: Access, tmp_path: Path):
     """The link became a regular file, and the readers of its target kept the old passwords."""
     empty.migrate()

@@ -30,7 +30,7 @@ from postseal.cli.output import (
 from postseal.cli.program import parse_folder
 from postseal.database.access import Access, PasswordRefused, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
-from postseal.database.migrate import pending, restore_grants
+from postseal.database.migrate import pending, reset_role_settings, restore_grants
 from postseal.database.pool import Part
 from postseal.errors import StartupError
 from postseal.process import explaining_interruption, run_until_signal
@@ -306,7 +306,7 @@ def migrate(
     *,
     plan: Annotated[bool, Option("--plan", help="Only show what would be applied.")] = False,
     new_passwords: Annotated[
-        bool, Option("--new-passwords", help="Replace the passwords of the service's roles immediately.")
+        bool, Option("--new-passwords", help="Replace the passwords of the service's roles, and reset their settings.")
     ] = False,
     new_deployment_key: Annotated[
         bool,
@@ -336,6 +336,8 @@ def migrate(
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         applied = [migration.name for migration in access.migrate(new_passwords=new_passwords)]
         with connect_at_startup(access.owner) as connection:
+            is_embedded = access.disk is not None
+            removed = reset_role_settings(connection, access.prefix, embedded=is_embedded) if new_passwords else []
             grants = restore_grants(connection, access.prefix)
         advanced = run_until_signal(advance_sequences(access, cell)) if advance_ids else []
         if cell is not None:
@@ -345,10 +347,11 @@ def migrate(
         # This is last, so that no other failure can hide the advice for a replaced key.
         _prepare_key(key_file, access, session.account, is_new=new_deployment_key)
     if session.as_json:
-        repairs = {"grants": grants, "advanced": advanced}
+        repairs = {"grants": grants, "advanced": advanced, "removed": removed}
         print_json({"applied": applied} | {name: value for name, value in repairs.items() if value})
         return
     lines = [f"applied {name}" for name in applied] + [f"advanced {name}" for name in advanced]
+    lines += [f"removed the setting {setting}" for setting in removed]
     if grants:
         lines.append(f"restored {grants} missing grants")
     echo("\n".join(lines) or UP_TO_DATE)
@@ -356,6 +359,10 @@ def migrate(
         echo("Logical replication also resets a cell's number to 0. To restore the number, repeat with --cell NUMBER.")
     if new_passwords:
         echo(f"The new passwords are in {access.passfile}. Copy that file to any other machine that uses the database.")
+        echo(
+            "Open sessions keep their access, and can undo this command. After a leak, run `ALTER ROLE … NOLOGIN` for "
+            "each role in that file, restart PostgreSQL, repeat this command, and run `ALTER ROLE … LOGIN`."
+        )
     if new_deployment_key:
         echo(
             f"The deployment key is now {key_file}. Copy it to the other machines, restart every postseal process, "

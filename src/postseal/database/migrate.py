@@ -33,6 +33,7 @@ SET_OPTION_VERSION = 160_000
 # This empty schema exists until a restore commits. It is not a table, because it must precede the first migration.
 RESTORE_MARKER: LiteralString = "postseal_unfinished_restore"
 FIND_RESTORE_MARKER: LiteralString = f"SELECT WHERE to_regnamespace('{RESTORE_MARKER}') IS NOT NULL"
+ALLOW_TEMP_FILES: LiteralString = "ALTER ROLE {} SET temp_file_limit = -1"
 RESTORE_UNFINISHED = (
     "A restore into this database has not finished. Repeat `postseal restore`, unless it is still running. "
     f"To abandon the restore, run `DROP SCHEMA {RESTORE_MARKER}` as the database's owner."
@@ -176,7 +177,7 @@ def migrate(
             connection.execute(LIMIT_APPLICATIONS)
             _execute(connection, "ALTER DATABASE {} SET temp_file_limit = '1GB'", connection.info.dbname)
             for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part)):
-                _execute(connection, "ALTER ROLE {} SET temp_file_limit = -1", name)
+                _execute(connection, ALLOW_TEMP_FILES, name)
         for migration in todo:
             _apply(connection, migration, prefix)
     return todo
@@ -304,6 +305,28 @@ def _create_roles(
                 replace_private(passfile, text.encode())
             except OSError as error:
                 raise StartupError(f"cannot write the roles file {passfile}: {error.strerror}") from None
+
+
+ROLE_SETTINGS: LiteralString = """
+SELECT rolname, datname, unnest(setconfig)
+FROM pg_db_role_setting JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase
+WHERE rolname = ANY (%s)
+"""
+
+
+def reset_role_settings(connection: psycopg.Connection, prefix: str, *, embedded: bool) -> list[str]:
+    """Remove and describe the settings of the service's roles. Anyone who had a role's password could store them."""
+    logins = [f"{prefix}_{part}" for part in Part]
+    with connection.transaction():
+        before = set(connection.execute(ROLE_SETTINGS, [logins]))
+        for role, database in {(role, database) for role, database, _ in before if database}:
+            _execute(connection, "ALTER ROLE {} IN DATABASE {} RESET ALL", role, database)
+        for role in logins:
+            _execute(connection, "ALTER ROLE {} RESET ALL", role)
+            if embedded:
+                _execute(connection, ALLOW_TEMP_FILES, role)
+        removed = before - set(connection.execute(ROLE_SETTINGS, [logins]))
+    return sorted(f"{setting} of {role} in {database or 'all databases'}" for role, database, setting in removed)
 
 
 def read_passwords(passfile: Path) -> dict[str, str]:
