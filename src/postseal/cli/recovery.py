@@ -359,10 +359,7 @@ def migrate(
         echo("Logical replication also resets a cell's number to 0. To restore the number, repeat with --cell NUMBER.")
     if new_passwords:
         echo(f"The new passwords are in {access.passfile}. Copy that file to any other machine that uses the database.")
-        echo(
-            "Open sessions keep their access, and can undo this command. After a leak, run `ALTER ROLE … NOLOGIN` for "
-            "each role in that file, restart PostgreSQL, repeat this command, and run `ALTER ROLE … LOGIN`."
-        )
+        echo("Open connections keep their access. After a leak, follow docs/runbooks/compromised-key.md.")
     if new_deployment_key:
         echo(
             f"The deployment key is now {key_file}. Copy it to the other machines, restart every postseal process, "
