@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from psycopg import errors
 
-from fleet import as_owner
+from fleet import as_owner, enrol
 from postseal.database.access import Access
 from postseal.database.migrate import compare_grants, listed_grants, migrations
 from postseal.database.pool import Part, connect
@@ -216,6 +216,13 @@ def test_forbidden_statements_fail_with_insufficient_privilege(shared_access: Ac
         for statement in statements:
             with pytest.raises(DENIED):  # a failure shows the statement in its locals
                 connection.execute(statement.encode())
+
+
+@pytest.mark.parametrize("update", [b"UPDATE tenants", b"UPDATE projects"])
+def test_the_admin_role_cannot_set_a_retention_below_one_day(access: Access, update: bytes):
+    enrol(access, "d1")
+    with as_part(access, Part.ADMIN) as admin, pytest.raises(psycopg.errors.CheckViolation):
+        admin.execute(update + b" SET payload_retention = '23 hours'")
 
 
 RETAINED = """

@@ -54,7 +54,7 @@ CREATE DOMAIN audit_detail AS bounded_jsonb CHECK (jsonb_typeof(VALUE) = 'object
 
 CREATE TABLE tenants (
     tenant            text COLLATE "C" PRIMARY KEY CHECK (tenant ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
-    payload_retention interval CHECK (payload_retention > interval '0'),
+    payload_retention interval CHECK (payload_retention >= interval '1 day'),
     created_at        timestamptz NOT NULL DEFAULT clock_timestamp(),
     -- The number of days after a credential's expiry in which the device can still get a new one with its key.
     recovery_days     integer NOT NULL DEFAULT 730 CHECK (recovery_days >= 0),
@@ -98,7 +98,7 @@ GRANT EXECUTE ON FUNCTION require_active(text) TO {prefix}_delivery, {prefix}_in
 CREATE TABLE projects (
     tenant            text COLLATE "C" NOT NULL REFERENCES tenants,
     project           text COLLATE "C" NOT NULL CHECK (project ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
-    payload_retention interval CHECK (payload_retention > interval '0'),
+    payload_retention interval CHECK (payload_retention >= interval '1 day'),
     created_at        timestamptz NOT NULL DEFAULT clock_timestamp(),
     -- A device counts as silent after this time without a request. If null, no device counts as silent.
     max_silence       interval DEFAULT '15 minutes' CHECK (max_silence > interval '0'),
