@@ -31,7 +31,9 @@ from postseal.recovery.verify import (
     run_checks,
     verify,
 )
+from postseal.registry.operation import Operator
 from postseal.registry.signing_keys import PemFolder
+from postseal.registry.tenants import NewTenant, create_tenant
 from postseal.rules.delivery import Verdict
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -312,6 +314,14 @@ def test_healthy_database_passes_and_is_unchanged(healthy: Healthy):
     assert report.signatures == report.rows["payloads"] == 18 + 14
     assert calls[-1][1:] == (32, 32)
     assert dump(healthy.access) == before
+
+
+@pytest.mark.anyio
+async def test_a_change_to_all_tenants_leaves_no_violation(access: Access):
+    """Regression: after such a change in the console, `verify` failed, and `restore` refused every new backup."""
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        await create_tenant(Operator(admin, Settings(), "owner-1", None), NewTenant("acme"), "nonce")
+    assert (await verify(access.owner)).violations == []
 
 
 def verify_broken(healthy: Healthy, statement: str) -> Report:

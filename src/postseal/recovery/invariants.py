@@ -56,6 +56,7 @@ CHECKS: dict[str, LiteralString] = {}
 # * No PostgreSQL sequence is behind a column that it fills. Sequences ignore snapshots, so being ahead is normal.
 #   Stream ids from the range of another cell arrived with a moved tenant, and do not count.
 # * Each row's tenant exists. Intents are exempt, because the database's owner may insert them for any tenant name.
+#   Nonces are exempt, because a change to all tenants has an empty tenant.
 # A table is left out if the login cannot scan it: row security applies, or the table belongs to another role.
 # The check of the grants reports such an owner.
 _COLUMNS: LiteralString = """
@@ -91,7 +92,7 @@ UNION ALL
 SELECT 'tenants', string_agg(format($$
     SELECT 'reference_broken', tenant, NULL, NULL, NULL, NULL, concat(%1$L, ' refers to an unknown tenant')
     FROM (SELECT tenant FROM %1$I EXCEPT SELECT tenant FROM tenants) AS t
-$$, relname), 'UNION ALL') FROM columns WHERE attname = 'tenant' AND attnotnull AND relname <> 'intents'
+$$, relname), 'UNION ALL') FROM columns WHERE attname = 'tenant' AND attnotnull AND relname NOT IN ('intents', 'nonces')
 """  # noqa: S608 - constants
 
 # Inbound and outbound streams share one range of ids.
