@@ -116,6 +116,7 @@ async def test_a_transaction_behind_a_pooler_has_the_settings_of_its_session(sha
 LEFT_BEHIND = """
 CREATE TEMP TABLE payloads (LIKE postseal.payloads);
 CREATE TEMP TABLE pg_depend ();
+CREATE TEMP TABLE pg_stat_activity ();
 CREATE DOMAIN pg_temp.uuid AS boolean;
 SET synchronous_commit = local;
 SET search_path = pg_temp, pg_catalog

@@ -401,6 +401,14 @@ def test_checks_share_one_snapshot(copy: Access):
     assert not verified(copy).holds
 
 
+@pytest.mark.anyio
+async def test_snapshot_ignores_the_temporary_tables_of_a_poolers_other_client(access: Access):
+    async with await connect(access.owner, prepare=False) as connection:
+        await connection.execute("CREATE TEMP TABLE pg_settings (name text); CREATE TEMP TABLE streams AS SELECT 1")
+        await open_snapshot(connection)
+        assert await (await connection.execute("SELECT FROM streams")).fetchall() == []
+
+
 def test_snapshot_is_read_only(access: Access):
 
     async def flow() -> None:

@@ -178,10 +178,11 @@ def _is_from_standby(error: BaseException) -> bool:
 
 
 # Whether a commit has waited for a synchronous standby for over a second. A role sees the wait events only of its own
-# sessions. A session keeps waiting after its client has given up.
+# sessions. A session keeps waiting after its client has given up. The query can run without SET_SEARCH_PATH.
 WAITS_FOR_STANDBY: LiteralString = """
 SELECT EXISTS (
-    SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '1 second'
+    SELECT FROM pg_catalog.pg_stat_activity
+    WHERE wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '1 second'
 )
 """
 NO_STANDBY = "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names"

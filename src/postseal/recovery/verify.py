@@ -24,7 +24,7 @@ from postseal.database.migrate import (
 )
 from postseal.database.pool import connect, describe_error
 from postseal.database.session import first_line
-from postseal.database.transaction import Connection
+from postseal.database.transaction import SET_SEARCH_PATH, Connection
 from postseal.delivery.enqueue import PRODUCER
 from postseal.delivery.failover import last_rollback
 from postseal.errors import StartupError
@@ -107,6 +107,7 @@ def accept_read_only(conninfo: str) -> str:
 async def open_snapshot(connection: Connection) -> None:
     """Begin a read-only transaction with settings for scanning whole tables."""
     await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+    await connection.execute(SET_SEARCH_PATH)
     await connection.execute(SCAN_SETTINGS)
 
 
