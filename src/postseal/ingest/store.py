@@ -171,7 +171,7 @@ async def open_group(
     refused = list({entry.caller.tenant for entry in entries if isinstance(entry, AuditOnly)})
     read_fences = [_READ_FENCES(tenants=arrays.texts(refused))] if refused else []
     if not arrivals:
-        _, _, _, *fences = await exchange(connection, [*BEGIN_WITH_INDEX_PLANS, *read_fences])
+        fences = (await exchange(connection, [*BEGIN_WITH_INDEX_PLANS, *read_fences]))[len(BEGIN_WITH_INDEX_PLANS) :]
         group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
         return group
     streams = list({each.stream for each in arrivals})
@@ -191,7 +191,8 @@ async def open_group(
         event_ids=arrays.uuids([each.event_id for each in arrivals]),
         hashes=arrays.uuids([each.idempotency_hash for each in arrivals]),
     )
-    _, _, _, locked, states, found, *fences = await exchange(connection, [*begin, lock, read, look_up, *read_fences])
+    results = await exchange(connection, [*begin, lock, read, look_up, *read_fences])
+    locked, states, found, *fences = results[len(begin) :]
     group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
     with_archive: set[StreamKey] = set()
     for row in locked.rows:
