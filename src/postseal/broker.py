@@ -5,7 +5,8 @@ import os
 import re
 import socket
 import ssl
-from contextlib import suppress
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
 from importlib.util import find_spec
 from random import shuffle
 from typing import TYPE_CHECKING, Any, cast
@@ -49,19 +50,51 @@ def check_url(url: str) -> None:
     )
 
 
-def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> "Client":  # noqa: C901 - a class
+class _Denials:
+    """Fails the requests that one connection's permissions forbid. The library would let them time out."""
+
+    def __init__(self) -> None:
+        self.has_denied_subscription = False  # No request can then get a reply.
+        self._subjects: dict[asyncio.Timeout, str] = {}  # Of the requests in flight.
+
+    @asynccontextmanager
+    async def watch(self, subject: str) -> AsyncGenerator[None]:
+        """Wrap a request. Raises Denied as soon as the broker denies its subject or a subscription."""
+        if self.has_denied_subscription:
+            raise Denied("subscribe")
+        scope = asyncio.timeout(None)
+        self._subjects[scope] = subject.lower()
+        try:
+            async with scope:
+                yield
+        except TimeoutError:
+            if scope.expired():
+                raise Denied("subscribe" if self.has_denied_subscription else "publish") from None
+            raise
+        finally:
+            del self._subjects[scope]
+
+    def on_error(self, message: str) -> Denied | None:
+        """If the broker's error is a denial, end the requests that it concerns, and return it."""
+        if not (denial := DENIAL.search(message)):
+            return None
+        self.has_denied_subscription |= not denial["subject"]
+        for scope, subject in self._subjects.items():
+            if denial["subject"] in (None, subject) and not scope.expired():
+                scope.reschedule(0)
+        return Denied("publish" if denial["subject"] else "subscribe")
+
+
+def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> "Client":
     from nats.aio.client import Client  # noqa: PLC0415
+
+    denials = _Denials()
 
     class GuardedClient(Client):
         """Limits parsing, because a publisher chooses the headers and the library parses them on the event loop.
 
-        A denial by the broker becomes `last_error`. It also fails the requests that it concerns, which would time out.
+        A denial by the broker becomes `last_error`, and fails the requests that it concerns.
         """
-
-        def __init__(self) -> None:
-            super().__init__()
-            self._subjects: dict[asyncio.Timeout, str] = {}  # Of the requests in flight.
-            self._may_subscribe = True
 
         @property
         def ssl_context(self) -> ssl.SSLContext:
@@ -75,30 +108,16 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
             return super()._connect_command()
 
         async def request(self, subject: str, *arguments: Any, **options: Any) -> "Msg":
-            if self._may_subscribe:
-                scope = asyncio.timeout(None)
-                try:
-                    async with scope:
-                        self._subjects[scope] = subject.lower()
-                        return await super().request(subject, *arguments, **options)
-                except TimeoutError:
-                    if not scope.expired():
-                        raise
-                finally:
-                    del self._subjects[scope]
-            if self._may_subscribe:
-                raise Denied("publish")
-            await close(self)  # The library subscribes to its inbox only once, so no later request could succeed.
-            raise Denied("subscribe")
+            try:
+                async with denials.watch(subject):
+                    return await super().request(subject, *arguments, **options)
+            finally:
+                if denials.has_denied_subscription:  # The library subscribes to its inbox only once.
+                    await close(self)
 
         async def _process_err(self, err_msg: str) -> None:
             await super()._process_err(err_msg)
-            if denial := DENIAL.search(err_msg):
-                self._err = Denied("publish" if denial["subject"] else "subscribe")
-                self._may_subscribe &= bool(denial["subject"])
-                for scope, subject in self._subjects.items():
-                    if denial["subject"] in (None, subject) and not scope.expired():
-                        scope.reschedule(0)
+            self._err = denials.on_error(err_msg) or self._err
 
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
             status = STATUS_LINE.match(headers or b"")
