@@ -476,13 +476,19 @@ def hanging_upload(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(client, "UPLOAD_POLL_S", 0.02)
     upload = SimpleNamespace(may_end=threading.Event(), has_started=False, has_ended=False, lost_claims=0)
 
+    def deliver_after_losses() -> None:
+        """A slow claim from before the upload could take an earlier command. The call would then end with a loss."""
+        if not upload.lost_claims:
+            plane.deliver("sensor", project="zeus")
+
     def hang(request: bytes) -> bytes | None:
         if upload.has_started and upload.lost_claims and b"/claim" in request:
             upload.lost_claims -= 1
+            deliver_after_losses()
             return b""
         if "apollo" in projects_in(request) and not upload.has_started:
+            deliver_after_losses()
             upload.has_started = True
-            plane.deliver("sensor", project="zeus")
             upload.may_end.wait(WAIT_LIMIT_S)
             upload.has_ended = True
         return None
