@@ -173,6 +173,7 @@ def test_a_posted_read_is_not_recorded(site: ConsoleSite, tenant: Tenant):
     visitor = site.sign_in(site.link(tenant.name, read_only=True))
     path = tenant.base + "operations/destinations.list_destinations"
     assert [visitor.post(path, nonce="same").status for _ in range(2)] == [200, 200]
+    assert tenant.sql("SELECT digest FROM nonces WHERE tenant = %s") == []
 
 
 def test_a_foreign_form_uses_no_permits(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
