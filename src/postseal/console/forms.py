@@ -194,7 +194,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         "operation": operation,
         "tenant": tenant,
         "inputs": inputs,
-        "nonce": secrets.token_hex(16),  # Tells a new submission from a repeated one.
+        "nonce": secrets.token_hex(16),  # Distinguishes a new submission from a repeated one.
         "button": BUTTONS.get(verb, verb),
         "is_destructive": verb in DESTRUCTIVE,
         "kinds": await _suggest_kinds(visit) if {"kind", "data"} <= operation.fields.keys() else [],

@@ -115,12 +115,12 @@ class BatchSize:
     """The size limit for a project's batches.
 
     1. The limit doubles while full batches arrive quickly. Above half the size of a lost batch, it grows slowly.
-    2. A batch that fails quickly is repeated, and then shrinks to a quarter. The first 429s only pause the project.
+    2. A batch that fails quickly is repeated, and then shrinks to a quarter. A gateway's first 429s only cause pauses.
     3. After a timeout the limit starts again at its minimum. For a while it does not exceed a similar size that worked.
     4. If even a probe times out or is throttled, the size was not the cause, and the earlier limit returns.
     5. On a link with high latency, a batch counts as quick if it takes at most a second longer than `latency_s`.
-    6. A batch that the service's rate limit refuses shrinks to a quarter. It needs all its permits at once, so other
-       projects of the device would take them first with smaller batches.
+    6. A batch that the service's rate limit refuses shrinks to a quarter. A batch needs all its permits at once, so
+       another project that sends smaller batches would always take the permits first.
     """
 
     def __init__(self) -> None:
