@@ -408,6 +408,15 @@ async def test_a_move_stops_if_a_standby_disconnects(cells: Cells, monkeypatch: 
         assert cells.active() == [cells.target]
 
 
+async def test_a_move_warns_about_the_slot_of_a_disconnected_standby() -> None:
+    warnings: list[str] = []
+    with own_server() as server:
+        execute(server.access, "SELECT pg_create_physical_replication_slot('away', true)")
+        async with open_cell(server.access, "acme") as cell:
+            await wait_for_standbys(cell, warnings.append)
+    assert ["slot 'away'" in warning for warning in warnings] == [True]
+
+
 async def test_a_move_warns_if_it_cannot_look_for_standbys(access: Access) -> None:
     warnings: list[str] = []
     async with open_cell(access, "acme") as cell, cell.transaction():

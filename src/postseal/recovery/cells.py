@@ -150,24 +150,35 @@ FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid) LEFT JOIN pg_repl
 WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
   AND (r.state IS NULL OR r.replay_lsn IS NOT NULL)
 """
+# An idle physical slot is the only trace of a standby that disconnected before this session.
+IDLE_SLOTS: LiteralString = """
+SELECT slot_name FROM pg_replication_slots
+WHERE slot_type = 'physical' AND NOT active AND current_setting('synchronous_standby_names') = ''
+"""
 
 
 async def wait_for_standbys(cell: Cell, on_warning: Callable[[str], None]) -> None:
     """Wait until the standbys have stored the cell's commits, unless commits already wait for a standby.
 
     A standby that was connected earlier in this session counts too, because PostgreSQL disconnects a stalled standby.
-    Raises AdminError after STANDBY_WAIT_S. Warns if the standbys or their progress are hidden.
+    Raises AdminError after STANDBY_WAIT_S. Warns about idle slots, and if the standbys or their progress are hidden.
     """
     [(position, may_look)] = await cell.query(
-        "SELECT pg_current_wal_flush_lsn()::text, has_table_privilege('pg_stat_replication', 'SELECT')"
+        "SELECT pg_current_wal_flush_lsn()::text, has_table_privilege('pg_stat_replication', 'SELECT') "
+        "AND has_table_privilege('pg_replication_slots', 'SELECT')"
     )
     if not may_look:
         on_warning(
             f"Warning: the standbys of cell {cell.number} are hidden, so a failover could undo this move and lose "
             "data. Do not fail over until they have caught up. "
-            f"Grant SELECT on pg_stat_replication to {cell.prefix}_owner."
+            f"Grant SELECT on pg_stat_replication and pg_replication_slots to {cell.prefix}_owner."
         )
         return
+    for (slot,) in await cell.query(IDLE_SLOTS):
+        on_warning(
+            f"Warning: no standby is connected to the replication slot {slot!r} of cell {cell.number}. "
+            "Do not fail over to that standby until it has caught up, or this move is undone and data is lost."
+        )
     if not (cell.standbys or await find_failover_risk(cell.connection)):
         return
     give_up_s = time.monotonic() + STANDBY_WAIT_S
