@@ -185,9 +185,9 @@ def verify_database(
     for part in report.unrecorded_parts:
         say(
             f"The database has no record of the archive part {part}. It is forged, or comes from an interrupted "
-            "run or from before a restore. Do not rely on its rows. Keep the part if a restore lost its events. "
-            "Otherwise run `postseal archive`, and verify the live database while no run is active. You can delete "
-            "the part if it is still reported."
+            "run or from before a restore or failover. Do not rely on its rows. Keep the part if the database has lost "
+            "its events. Otherwise run `postseal archive`, and verify the live database while no run is active. You "
+            "can delete the part if it is still reported."
         )
     if session.as_json:
         print_json(record(report) | _findings(report))
