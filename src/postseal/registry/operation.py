@@ -611,14 +611,14 @@ class Operation(Generic[In, Out]):
         operator = copy(operator)
         operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
         if not self.atomic:
-            await operator.transact(self._authorise, request, nonce)
+            await operator.transact(self._begin, request, nonce)
             # The request now holds no connection, so the tenant's limit on connections does not slow it down.
             if operator.tenant_filter:
                 await share_of(operator.tenant_filter).begin()
             return await self.function(operator, request)
 
         async def run(operator: Operator) -> Out:
-            await self._authorise(operator, request, nonce)
+            await self._begin(operator, request, nonce)
             await pause_if_busy(operator.tenant_filter)
             before = len(operator.audited)
             result = await self.function(operator, request)
@@ -628,7 +628,12 @@ class Operation(Generic[In, Out]):
 
         return await operator.transact(run)
 
-    async def _authorise(self, operator: Operator, request: In, nonce: str) -> None:
+    async def _begin(self, operator: Operator, request: In, nonce: str) -> None:
+        await self._authorise(operator, request)
+        if nonce:
+            await operator.use_nonce(nonce)
+
+    async def _authorise(self, operator: Operator, request: In) -> None:
         named: set[str] = set(getattr(request, "projects", None) or ())
         if project := getattr(request, "project", None):
             named.add(project)
@@ -656,8 +661,6 @@ class Operation(Generic[In, Out]):
                     Reason.NOT_FOUND,
                     f"tenant {operator.tenant!r} has no project {min(missing)!r}: see `postseal project list`",
                 )
-        if nonce:
-            await operator.use_nonce(nonce)
 
 
 AnyOperation = Operation[Any, Any]
