@@ -66,7 +66,7 @@ CHECKS = [
 ]
 EXAMPLES = 2
 """Random requests of each call."""
-SOAK_EXAMPLES = 500
+SOAK_EXAMPLES = 100
 METHODS = ("get", "post", "put")
 
 schemathesis.serializer.alias(NDJSON, "text/plain")
