@@ -19,7 +19,7 @@ from psycopg import sql
 
 from postseal.database.embedded import make_data_folder
 from postseal.database.pool import Part
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, SET_SEARCH_PATH, Connection
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, SEARCH_PATH, SET_SEARCH_PATH, Connection
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, replace_private
 from postseal.process import exit_if_signalled
@@ -243,7 +243,7 @@ def _lock(connection: psycopg.Connection) -> bool:
 def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) -> None:
     owner = f"{prefix}_owner"
     _execute(connection, "GRANT CREATE ON DATABASE {} TO {}", connection.info.dbname, owner)
-    _execute(connection, "SET ROLE {}; SET search_path = postseal, pg_temp", owner)
+    _execute(connection, "SET ROLE {}; SET search_path = " + SEARCH_PATH, owner)
     try:
         timeout_ms = INDEX_TIMEOUT_MS if migration.indexes else LOCK_TIMEOUT_MS
         connection.execute(sql.SQL("SET lock_timeout = {}").format(timeout_ms))

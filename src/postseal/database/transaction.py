@@ -41,8 +41,9 @@ INTERRUPT_STEPS = 50
 # A standby refuses READ WRITE before any work is done, so the pool can repeat the work on the primary.
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
 # Another client of a pooler may have left temporary tables or types, which come first unless the path lists pg_temp.
+SEARCH_PATH: LiteralString = "postseal, pg_temp"
 # This is a statement of its own, because PostgreSQL resolves a statement's names before it runs any `set_config`.
-SET_SEARCH_PATH: LiteralString = "SET LOCAL search_path = postseal, pg_temp"
+SET_SEARCH_PATH: LiteralString = f"SET LOCAL search_path = {SEARCH_PATH}"
 # With `row_security` off, row-level security causes an error. Otherwise a hidden row, such as a legal hold, would look
 # absent. The policies of `intents` need the setting on. A role that reads `intents` therefore gets it on, unless
 # row-level security restricts the role on another table. Unlike pg_class, pg_depend has an index on the schema.

@@ -21,7 +21,7 @@ from psycopg.rows import TupleRow
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.migrate import check_durability, find_failover_risk, require_current_schema
 from postseal.database.pool import connect
-from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
+from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, SEARCH_PATH, CommitWitness, Connection
 from postseal.errors import AdminError, Reason
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
 from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
@@ -40,7 +40,7 @@ STANDBY_POLL_S = 0.1
 # The join leaves out the settings that an older PostgreSQL lacks.
 LONG_WORK: LiteralString = """
 SELECT set_config(name, value, {is_local}) FROM pg_settings JOIN (VALUES
-    ('search_path', 'postseal, pg_temp'), ('row_security', 'off'), ('quote_all_identifiers', 'off'),
+    ('search_path', {search_path}), ('row_security', 'off'), ('quote_all_identifiers', 'off'),
     ('jit', 'off'), ('work_mem', '64MB'), ('cursor_tuple_fraction', '1'),
     ('lock_timeout', {lock}), ('statement_timeout', '0'), ('transaction_timeout', '0'),
     ('idle_in_transaction_session_timeout', {idle}), ('idle_session_timeout', {idle})
@@ -50,7 +50,9 @@ SELECT set_config(name, value, {is_local}) FROM pg_settings JOIN (VALUES
 
 def allow_long_work(lock_wait_ms: int, *, is_local: bool = True) -> sql.Composed:
     """Return the statement with the settings for work on whole tables. `is_local` limits them to the transaction."""
-    return sql.SQL(LONG_WORK).format(is_local=is_local, lock=str(lock_wait_ms), idle=IDLE_IN_TRANSACTION_TIMEOUT)
+    return sql.SQL(LONG_WORK).format(
+        search_path=SEARCH_PATH, is_local=is_local, lock=str(lock_wait_ms), idle=IDLE_IN_TRANSACTION_TIMEOUT
+    )
 
 
 class TenantLocked(AdminError):
