@@ -55,7 +55,7 @@ class _Denials:
 
     def __init__(self) -> None:
         self.has_denied_subscription = False  # No request can then get a reply.
-        self._subjects: dict[asyncio.Timeout, str] = {}  # Of the requests in flight.
+        self._subjects: dict[asyncio.Timeout, str] = {}  # The subject of each request in flight, by its scope.
 
     @asynccontextmanager
     async def watch(self, subject: str) -> AsyncGenerator[None]:

@@ -248,7 +248,7 @@ def test_the_sweep_role_deletes_only_old_feed_ranges(access: Access):
         assert sweep.execute("SELECT last_position FROM feed_ranges").fetchall() == [(2,)]
 
 
-def test_an_old_snapshot_does_not_let_the_sweep_role_evade_a_legal_hold(access: Access):
+def test_the_sweep_role_cannot_delete_a_payload_that_expires_after_its_snapshot(access: Access):
     with as_owner(access) as owner, as_part(access, Part.SWEEP) as sweep:
         sweep.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         owner.execute("INSERT INTO tenants VALUES ('held'); INSERT INTO payloads VALUES ('held', 1, 1, now(), '', '')")

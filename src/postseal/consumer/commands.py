@@ -35,7 +35,8 @@ MAX_POLL_S: Final = 4.0  # Hundreds of calls that ask every second would exceed 
 P = ParamSpec("P")
 T = TypeVar("T")
 Data = Mapping[str, Any] | None
-_long_polls: Final = dict[threading.Event, Transport]()  # By the `cancellation` of their asyncio calls.
+# The transport of each running long poll, by the event that cancels its asyncio call. A cancellation closes it.
+_long_polls: Final = dict[threading.Event, Transport]()
 
 
 class CommandOptions(TypedDict, total=False):

@@ -207,8 +207,7 @@ class Transport:
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
-                    # A failed read may be the wait for a stored request, which the user must not send again.
-                    advice = f"{advice} {doubt}" if doubt else advice if method == "GET" else f"Try again. {advice}"
+                    advice = _advise_after_last_attempt(method, advice, doubt)
                     raise Unavailable(f"{error.problem}. {advice}", is_fenced=is_fenced) from None
                 log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
@@ -233,6 +232,13 @@ def require_names(**names: str | None) -> None:
             raise ValueError(
                 f"The {argument} name is malformed. Use 1 to 63 of a-z 0-9 . _ -, and start with a letter or digit."
             )
+
+
+def _advise_after_last_attempt(method: str, advice: str, doubt: str) -> str:
+    if doubt:
+        return f"{advice} {doubt}"
+    # A GET may be the wait for a stored command, which the user must not send again.
+    return advice if method == "GET" else f"Try again. {advice}"
 
 
 def _refusal(reason: str, detail: str, doubt: str) -> Refused:

@@ -170,7 +170,7 @@ class Session:
     # A step is an index into EXTRA_TIMEOUTS_S. Each kind of request has its own, because a gateway may hold only that
     # kind. A request uses the higher of its kind's step and the shared step. A quick response resets both.
     timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
-    # Called after each small request. The first two arguments are times by `uptime_s`. The third is 0 for a short poll.
+    # Called after each small request with its start and end by `uptime_s`, and with the wait of a long poll or 0.
     on_latency: Callable[[float, float, float], object] = lambda _requested_s, _received_s, _wait_s: None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     has_hidden_limit = False  # Whether a repeat got through after a refusal or a closed connection.

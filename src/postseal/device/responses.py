@@ -203,7 +203,7 @@ def foreign_response(status: int) -> RequestLost:
 def advise_on_request(error: Unreachable, request: str, *, is_sync: bool = False) -> str:
     """Return the advice for a device's failed request. It names the request if a filter may have refused it."""
     status = error.status if isinstance(error, ForeignResponse) else 0
-    # Any command can show this advice, also one that already follows. So each option comes with its command.
+    # `status` and other commands also show this advice, so it names the command that each option belongs to.
     remedy = "stay connected with `sync --follow`, `receive --follow` or `connected()`"
     if is_sync:
         remedy = f"raise `postseal device sync --retry-for`, or {remedy}"
