@@ -441,7 +441,7 @@ def test_misaddressed_tampered_or_untrusted_envelopes_are_not_handled(
 
 
 def test_record_of_received_events_is_bounded(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(receive, "DEDUPLICATION_WINDOW", 2)
+    monkeypatch.setattr("postseal.device.results.DEDUPLICATION_WINDOW", 2)
     plane.deliver("sensor", 5)
     device.receive(lambda _event: None)
     with device._store.reading() as database:

@@ -21,7 +21,7 @@ import queue
 import random
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -32,8 +32,8 @@ from postseal import tracing
 from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delay, Delivery, Download
 from postseal.device.commands import Command, Handlers, HandlerUnusable, fingerprint, result_event, run_handler
 from postseal.device.connection import TimedOut
-from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
+from postseal.device.failures import RETRY_OVERDUE_S, Failures
 from postseal.device.handling import CANCEL_ADVICE, Attempt, Watcher, end_overdue_orphan
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_NAME, Backoff, HttpClient
@@ -41,18 +41,15 @@ from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import log
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import LONGEST_PAUSE_S
-from postseal.device.results import Result, Results, ResultsUnreadable
+from postseal.device.results import Result, Results, ResultsUnreadable, find_stored_result, prune_received
 from postseal.device.sender import explain_blocked, fetch_stream
 from postseal.device.settlements import Settlement, Settlements
-from postseal.device.store import Store, retry_repaired
+from postseal.device.store import Store
 from postseal.device.sync import name_projects
 from postseal.device.system import is_interruption, start_timer, uptime_s
 from postseal.device.trust import TrustedKeys
 from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
-from postseal.rules.delivery import DELAYED_FROM
-from postseal.rules.delivery import Backoff as ServiceBackoff
-from postseal.wire.envelope import unwrap
-from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, open_delivery
+from postseal.wire.payload import OUTBOX_RETRY
 
 MAX_CLAIM_SIZE: Final = 20
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
@@ -67,9 +64,6 @@ FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of 
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
-MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
-RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that is not retried within this time has expired or was cancelled.
-DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
     " A large command on a slow link can need ten minutes."
@@ -96,10 +90,6 @@ class ReceiveReport:
     def claimed(self) -> int:
         """The total."""
         return self.handled + self.duplicates + self.deferred + self.rejected
-
-
-def _own_subject(attempt: Attempt) -> str:
-    return f"failed command {attempt.delivery} in {attempt.project}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +156,7 @@ class Receiver:
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self.delay = Delay(home.conditions)
         self._settlements = Settlements(self._claims, http, home.settlements)
-        self._call, self._watcher = _Call(), Watcher(home)
+        self._call, self._watcher, self._failures = _Call(), Watcher(home), Failures(home.conditions)
         self.show_progress = home.show_receiving
 
     @property
@@ -332,7 +322,7 @@ class Receiver:
                 if not self._recover_from(error, address, count, wait_s):
                     raise
                 continue
-            if claim and self._http.connection.has_other_address and any(map(self._is_damaged, claim.items)):
+            if claim and self._http.connection.has_other_address and any(map(self._keys.is_damaged, claim.items)):
                 self._claims.download_elsewhere()
             repeats = 0 if claim else repeats + 1
             if self._claims.lost:
@@ -378,7 +368,7 @@ class Receiver:
 
     def _clear_failure(self, claim: Claim) -> None:
         """Clear the `receiving` condition as soon as a valid command arrives, without waiting for the handlers."""
-        if self._conditions.get("receiving") and not self._is_damaged(claim.items[0]):
+        if self._conditions.get("receiving") and not self._keys.is_damaged(claim.items[0]):
             self._conditions.clear("receiving")
 
     def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
@@ -416,28 +406,12 @@ class Receiver:
         """Store a result and return its verdict. If the disk does not record the result, the verdict is `retry`."""
         with self._call.lock:
             is_stored = self._results.store(result)
-        self._conditions.clear(_own_subject(delivery))
-        if not self._has_other_failure(delivery):
-            self._conditions.clear(f"commands of {delivery.project}")
+        self._failures.clear(delivery)
         return ("reject" if result.is_rejected else "delivered") if is_stored else "retry"
 
     def _has_room(self) -> bool:
         with self._call.lock:
             return self._results.has_room(max(1, len(self._call.threads)))
-
-    def _forget_ended_commands(self, unchecked: set[str]) -> None:
-        """After an empty claim, clear the conditions about overdue commands outside the `unchecked` projects."""
-        unsettled_s = self._claims.lease_s + LEASE_MARGIN_S  # An unsettled command is due as soon as its lease ends.
-        self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
-        for condition in self._conditions.current():
-            prefix, _, project = condition.subject.rpartition(" ")
-            is_abandoned = prefix == "settling in" and project not in self._settlements.unconfirmed
-            if (is_abandoned or prefix.startswith(("commands of", "failed command "))) and project not in unchecked:
-                is_prompt = (is_abandoned or condition.code == "command_blocked") and condition.attempt < DELAYED_FROM
-                overdue_s = unsettled_s if is_prompt else RETRY_OVERDUE_S
-                if condition.code == "handler_failed" and condition.attempt:
-                    overdue_s = min(unsettled_s + 2 * ServiceBackoff().delay_s(condition.attempt, 0), RETRY_OVERDUE_S)
-                self._conditions.expire(condition.subject, overdue_s)
 
     def _claim(self, wait_s: int) -> Claim | None:
         call = self._call
@@ -478,7 +452,9 @@ class Receiver:
             self._conditions.expire("claiming", claim.lease_s)  # Until then, an abandoned lease may hide a command.
             self.delay.on_claim(has_short_polls=call.has_threads and uptime_s() < self._claims.short_polls_until_s)
         if not claim.items:
-            self._forget_ended_commands(skipped | set(claim.disabled))
+            unchecked, unsettled_s = skipped | set(claim.disabled), self._claims.lease_s + LEASE_MARGIN_S
+            self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
+            self._failures.expire(unchecked, unsettled_s, self._settlements.unconfirmed)
         return claim
 
     def _report_disabled(self, claim: Claim, streams: list[Stream]) -> None:
@@ -637,7 +613,7 @@ class Receiver:
             advice = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
         advice = advice.replace(RETRIES, "If this persists,")
         advice = f"The device tries again {retry}. {advice} {CANCEL_ADVICE}"
-        self._report_failure(attempt, code, problem, advice)
+        self._failures.report(attempt, code, problem, advice)
 
     def _secure_leases(self, claim: Claim) -> list[_Lease]:
         """Return the claim's leases, renewed if the download or a suspension has used them up.
@@ -653,7 +629,7 @@ class Receiver:
             if len(claim.items) == 1 and uptime_s() > latest.last_start_s:  # No smaller claim can help.
                 problem = f"a command arrives too late to start within its lease of {latest.lease_s:.0f} s"
                 advice = "Use a faster link, or ask the service's operator to raise lease_s or cancel the command."
-                self._report_failure(claim.items[0], "link_too_slow", problem, advice)
+                self._failures.report(claim.items[0], "link_too_slow", problem, advice)
         leases: list[_Lease] = []
         for item in claim.items:
             grant = latest if Attempt(item.delivery, item.project, item.attempt) in latest.omitted else claim
@@ -693,9 +669,7 @@ class Receiver:
                 if each["verdict"] in failed or each["attempt"] != 1:  # A connected call can last for days.
                     report.has_failed[each["project"], each["sequence"]] = each["verdict"] in failed
             self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
-            with suppress(OutboxFull, HomeUnusable):
-                prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
-                retry_repaired(self._store.write)(prune, DEDUPLICATION_WINDOW, durable=False)
+            prune_received(self._store)
 
         def handle_in_thread(leases: list[_Lease]) -> None:
             settlements: list[Settlement] = []
@@ -801,11 +775,14 @@ class Receiver:
         if delivery.project in self._find_conflicts():
             return "release"  # The conflict was found after the claim began.
         try:
-            command = self._verify(delivery)
+            command = self._keys.verify(delivery)
         except Refused as refused:
             return self._refuse(delivery, refused, report)
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
-        if (earlier := self._find_result(command, digest)) is not None:
+        with self._call.lock:
+            waiting = [result.event.data for result in self._results.waiting() if result.fingerprint == digest]
+        earlier = waiting[0] if waiting else find_stored_result(self._store, command, digest)
+        if earlier is not None:
             report.duplicates += 1
             # Store the result again, because a restored service may lack it. Any other service keeps the first one.
             return self._record(delivery, Result(command.sequence, identity, digest, result_event(command, earlier)))
@@ -820,11 +797,11 @@ class Receiver:
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
             log.exception("command %s failed and will be retried", command.id)
             if isinstance(error, HomeUnusable | HandlerUnusable):
-                self._report_failure(delivery, error.code, f"a command fails ({error.problem})", error.advice)
+                self._failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
             else:
                 problem = f"the application's handler fails ({type(error).__name__})"
                 advice = "Unless the command has ended since, the service retries it. See the application's log."
-                self._report_failure(delivery, "handler_failed", problem, advice)
+                self._failures.report(delivery, "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"
         except BaseException:
@@ -842,83 +819,16 @@ class Receiver:
             if not self._conditions.get("signing keys"):  # That condition has the better advice.
                 problem = "a command is signed by a key that this device does not trust"
                 advice = "If the key was revoked, ask an operator to cancel the command and send it again."
-                self._report_failure(delivery, "delivery_untrusted", problem, advice)
+                self._failures.report(delivery, "delivery_untrusted", problem, advice)
             report.deferred += 1  # A later key set may include the key.
             return "untrusted"
         advice = "Look for a proxy that changes responses. If the command is dead, ask an operator to redrive it."
-        self._report_failure(delivery, "delivery_invalid", f"a command fails verification ({refused.reason})", advice)
+        self._failures.report(delivery, "delivery_invalid", f"a command fails verification ({refused.reason})", advice)
         if delivery.attempt == 1:  # A proxy may have damaged the envelope.
             report.deferred += 1
             return "retry"
         report.rejected += 1
         return "invalid"
 
-    def _report_failure(self, delivery: Attempt, code: str, problem: str, advice: str) -> None:
-        """Each project has its own condition, so that a success in another project does not hide the failure.
-
-        For the same reason, each further command of an unordered destination has its own condition.
-        """
-        subject, own = f"commands of {delivery.project}", _own_subject(delivery)
-        if self._conditions.get(own):
-            subject = own
-        elif isinstance(delivery, Delivery) and self._has_other_failure(delivery):
-            further = sum(each.subject.startswith("failed command ") for each in self._conditions.current())
-            subject = own if further < MAX_FURTHER_FAILURES else subject
-        text = f"{problem}: {delivery}"
-        self._conditions.report(subject, code, text, advice, delivery=str(delivery.delivery), attempt=delivery.attempt)
-
-    def _has_other_failure(self, delivery: Delivery) -> bool:
-        """Whether the project's condition is about another command that may still fail."""
-        if delivery.ordered:  # The commands before it have ended.
-            return False
-        self._conditions.expire(subject := f"commands of {delivery.project}", RETRY_OVERDUE_S)
-        condition = self._conditions.get(subject)
-        return condition is not None and condition.delivery not in ("", str(delivery.delivery))
-
-    def _find_result(self, command: Command, digest: bytes) -> Mapping[str, Any] | None:
-        """Return the result if the command was handled before, even under another event identity."""
-        with self._call.lock:
-            waiting = [result.event.data for result in self._results.waiting() if result.fingerprint == digest]
-        if waiting:
-            return waiting[0]
-        query = retry_repaired(self._store.query)
-        select = "SELECT lower(hex(event_identity)), is_rejected FROM received WHERE fingerprint = ?"
-        original, status = command.event_identity, dict[str, str]()  # A repair can lose the row and keep the result.
-        if rows := query(select, digest):  # SQLite's `hex` also accepts a value whose type is damaged.
-            original, status = rows[0][0], {"status": "rejected" if rows[0][1] else "succeeded"}
-        select = "SELECT payload FROM events WHERE project = ? AND idempotency_key = ?"
-        if rows := query(select, command.project, RESULT_KEY_PREFIX + original):
-            with suppress(ValueError, KeyError, TypeError):  # The payload may be damaged.
-                if (data := decode_payload(rows[0][0])["data"])["kind"] == "command-result":
-                    return data | status
-        return status | {"code": "result_lost"} if status else None
-
     def _retry_rejected(self, command: Command) -> dict[str, int]:
         return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}
-
-    def _is_damaged(self, delivery: Delivery) -> bool:
-        try:
-            self._verify(delivery, may_refresh=False)
-        except Refused:
-            return True
-        return False
-
-    def _verify(self, delivery: Delivery, *, may_refresh: bool = True) -> Command:
-        envelope = unwrap(bytes(delivery.envelope))
-        own = self._keys.verify(envelope, may_refresh=may_refresh)
-        open_delivery(envelope.payload, ANY_KIND)
-        payload = decode_payload(envelope.payload)
-        route = {"tenant": own.tenant, "project": delivery.project, "producer": "controlplane", "audience": own.device}
-        if payload["route"] != route or payload["sequence"] != delivery.sequence:
-            raise Refused(Reason.ROUTE_MISMATCH, "the signed route or sequence does not match this delivery")
-        return Command(
-            id=str(delivery.delivery),
-            project=delivery.project,
-            sequence=delivery.sequence,
-            event_id=payload["eventId"],
-            event_identity=envelope.identity.hex(),
-            idempotency_key=payload["idempotencyKey"],
-            issued_at_ms=payload["issuedAtMs"],
-            kind=payload["data"].pop("kind"),
-            data=payload["data"],
-        )

@@ -17,20 +17,21 @@ import math
 import os
 import re
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
-from postseal.device.events import Event
+from postseal.device.commands import Command
+from postseal.device.events import Event, decode_payload
 from postseal.device.home import MAX_BAD_BLOCKS, POSTPONE_S, Home, end_wait, measure_wait_s, read_file
 from postseal.device.identity import Identity
 from postseal.device.logs import log
 from postseal.device.outbox import Outbox
-from postseal.device.store import retry_repaired
-from postseal.errors import DeviceError, HomeUnusable
+from postseal.device.store import Store, retry_repaired
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull
 from postseal.private_files import open_private, rewrite_in_place
 from postseal.wire.payload import MAX_VALUE_BYTES, RESULT_KEY_PREFIX
 
@@ -38,6 +39,7 @@ RESULTS_BYTES: Final = 256 << 10  # About 15 of the largest results, or 500 smal
 SLOT_BYTES: Final = 640  # A substitute with the longest names, and its line breaks.
 SPARE_SLOTS: Final = 250  # The file also has one slot per project, because all their handlers may run at once.
 RESERVED_VALUES: Final = 4  # Reserving room for every handler's value would let a few that hang stop all others.
+DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 DAMAGE_SHOWN_S: Final = 86_400
 BAD_BLOCK_WAIT_S: Final = 60.0  # For up to MAX_BAD_BLOCKS. A larger read fault gets POSTPONE_S.
 WAITING: Final = "results of commands wait outside the outbox"
@@ -185,6 +187,28 @@ def write_waiting(home: Home, results: list[Result], projects: int = 0) -> bool:
             os.utime(home.results, (status.st_atime, status.st_mtime))
         return True
     return False
+
+
+def find_stored_result(store: Store, command: Command, fingerprint: bytes) -> Mapping[str, Any] | None:
+    """Return the result if the command was handled before, even under another event identity."""
+    query = retry_repaired(store.query)
+    select = "SELECT lower(hex(event_identity)), is_rejected FROM received WHERE fingerprint = ?"
+    original, status = command.event_identity, dict[str, str]()  # A repair can lose the row and keep the result.
+    if rows := query(select, fingerprint):  # SQLite's `hex` also accepts a value whose type is damaged.
+        original, status = rows[0][0], {"status": "rejected" if rows[0][1] else "succeeded"}
+    select = "SELECT payload FROM events WHERE project = ? AND idempotency_key = ?"
+    if rows := query(select, command.project, RESULT_KEY_PREFIX + original):
+        with suppress(ValueError, KeyError, TypeError):  # The payload may be damaged.
+            if (data := decode_payload(rows[0][0])["data"])["kind"] == "command-result":
+                return data | status
+    return status | {"code": "result_lost"} if status else None
+
+
+def prune_received(store: Store) -> None:
+    """Forget the handled commands that are older than the latest DEDUPLICATION_WINDOW."""
+    with suppress(OutboxFull, HomeUnusable):
+        delete = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
+        retry_repaired(store.write)(delete, DEDUPLICATION_WINDOW, durable=False)
 
 
 class Results:

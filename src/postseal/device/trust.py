@@ -1,4 +1,4 @@
-"""The service's signing keys that a device trusts, and their refresh."""
+"""The verification of commands: the service's signing keys that a device trusts, and their refresh."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -9,6 +9,9 @@ from typing import Final
 
 import msgspec
 
+from postseal.device.claims import Delivery
+from postseal.device.commands import Command
+from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.home import Conditions
 from postseal.device.http import NEW_CODE, HttpClient
 from postseal.device.identity import Identity, read_identity
@@ -17,7 +20,8 @@ from postseal.device.store import Store
 from postseal.device.system import uptime_s
 from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.wire import ed25519, keyset
-from postseal.wire.envelope import Envelope
+from postseal.wire.envelope import Envelope, unwrap
+from postseal.wire.payload import open_delivery
 
 KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
 KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
@@ -55,7 +59,7 @@ def fetch_keyset(
 
 
 class TrustedKeys:
-    """Verifies the signatures of deliveries with the latest key set."""
+    """Verifies deliveries with the latest key set."""
 
     def __init__(self, store: Store, http: HttpClient, conditions: Conditions) -> None:
         self._store, self._http, self._conditions = store, http, conditions
@@ -82,7 +86,36 @@ class TrustedKeys:
         if version > (identity := self._read_identity()).keyset_version:
             self._refresh(KEYSET_MAX_AGE_S if self._is_replaced else KEYSET_RETRY_S, is_optional=not identity.trusted)
 
-    def verify(self, envelope: Envelope, *, may_refresh: bool = True) -> Identity:
+    def verify(self, delivery: Delivery, *, may_refresh: bool = True) -> Command:
+        """Return the command if a trusted key has signed it for this device. Raises Refused and Unreachable."""
+        envelope = unwrap(bytes(delivery.envelope))
+        own = self._verify_signature(envelope, may_refresh=may_refresh)
+        open_delivery(envelope.payload, ANY_KIND)
+        payload = decode_payload(envelope.payload)
+        route = {"tenant": own.tenant, "project": delivery.project, "producer": "controlplane", "audience": own.device}
+        if payload["route"] != route or payload["sequence"] != delivery.sequence:
+            raise Refused(Reason.ROUTE_MISMATCH, "the signed route or sequence does not match this delivery")
+        return Command(
+            id=str(delivery.delivery),
+            project=delivery.project,
+            sequence=delivery.sequence,
+            event_id=payload["eventId"],
+            event_identity=envelope.identity.hex(),
+            idempotency_key=payload["idempotencyKey"],
+            issued_at_ms=payload["issuedAtMs"],
+            kind=payload["data"].pop("kind"),
+            data=payload["data"],
+        )
+
+    def is_damaged(self, delivery: Delivery) -> bool:
+        """Whether the delivery fails verification with the keys that the device already has."""
+        try:
+            self.verify(delivery, may_refresh=False)
+        except Refused:
+            return True
+        return False
+
+    def _verify_signature(self, envelope: Envelope, *, may_refresh: bool) -> Identity:
         """Return the identity that trusts the envelope's signature. Raises Refused and Unreachable."""
         if may_refresh and (self._is_replaced or envelope.keyid not in self._read_identity().trusted):
             self._refresh(KEYSET_RETRY_S)
