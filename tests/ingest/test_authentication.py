@@ -302,3 +302,13 @@ async def test_identities_with_many_projects_take_more_of_the_cache():
     for number in range(300):
         await authenticator.identify("192.0.2.1", str(number))
     assert 100 < sum(bool(authenticator.peek(str(number))) for number in range(300)) < 200
+
+
+async def test_a_call_during_which_the_process_was_frozen_leaves_no_debt():
+    authenticator = Authenticator(Once(), Rate(per_s=1, burst=3), lambda: 0.0)
+    caller = await authenticator.identify("192.0.2.1", "good")
+    authenticator.charge_time(caller, 60)
+    authenticator.require_no_debt(caller)
+    authenticator.charge_time(caller, 1)  # A concurrent call still counts.
+    with pytest.raises(Refused):
+        authenticator.require_no_debt(caller)

@@ -26,6 +26,7 @@ from typing import LiteralString, Protocol
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
+from postseal.database.transaction import DATABASE_DEADLINE_S
 from postseal.errors import Reason, Refused, TenantFenced
 from postseal.limits import Cache, Quota, Rate, RateLimiter, peer_key
 from postseal.tasks import start_shared
@@ -226,6 +227,7 @@ class Authenticator:
 
     def charge_time(self, caller: VerifiedIdentity, duration_s: float) -> None:
         """Charge for a call's duration. Permits refill at the same rate, so only concurrent calls use them up."""
+        duration_s = min(duration_s, DATABASE_DEADLINE_S)  # A transaction takes longer only if the process was frozen.
         self.charge_caller(caller, max(0, int(duration_s * CALLS.per_s) - CALL_PERMITS))
 
     def refund_caller(self, caller: VerifiedIdentity, permits: int) -> None:
