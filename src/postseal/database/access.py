@@ -302,7 +302,8 @@ class Reaper:
                     runner.run(self._watch(conninfo, stop))
 
     async def _watch(self, conninfo: str, stop: threading.Event) -> None:
-        async with await connect(conninfo, prepare=False) as connection:
+        # Planning these queries takes longer than running them. The embedded database has no pooler.
+        async with await connect(conninfo, prepare=self._access.disk is not None) as connection:
             while not (stop.is_set() or connection.is_superseded):
                 await self.check(connection, time.monotonic())
                 if await _fetch(connection, "SELECT true WHERE pg_is_in_recovery()", {}):

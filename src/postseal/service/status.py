@@ -338,8 +338,9 @@ class Sampler:
 
     def _advance(self, counter: Counter, total: float) -> None:
         """Add the growth of `total` since the last sample to `counter`."""
-        counter.inc(total - self._totals.get(counter, 0))
-        self._totals[counter] = total
+        if growth := total - self._totals.get(counter, 0):
+            counter.inc(growth)
+            self._totals[counter] = total
 
 
 @asynccontextmanager
