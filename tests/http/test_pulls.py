@@ -293,6 +293,26 @@ def test_empty_claim_waits_for_the_requested_time(puller: Puller) -> None:
     assert time.monotonic() - began_s > 0.9
 
 
+def test_a_long_poll_reports_the_destinations_that_are_disabled_at_its_end(
+    puller: Puller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A device reported its destination as disabled right after it had received a command."""
+    site, tenant, claim = puller.publisher.site, puller.publisher.tenant, PullQueue.claim
+    sent, change = puller.enqueue(), "UPDATE destinations SET disabled_at = %s, disabled_reason = %s WHERE tenant = %s"
+
+    async def enable_and_claim(self: PullQueue, *arguments: Any, **options: Any) -> list[Lease]:
+        owner.execute(change, [None, None, tenant])
+        self._destinations.discard((tenant, puller.name, arguments[0].projects))
+        return await claim(self, *arguments, **options)
+
+    with as_owner(site.access) as owner:
+        owner.execute(change, ["now", "operator", tenant])
+        assert puller.ask(CLAIM, {}).document["disabled"] == ["apollo"]
+        monkeypatch.setattr(PullQueue, "claim", enable_and_claim)
+        response = puller.ask(CLAIM, {"wait": 30}).document
+    assert ([item["delivery"] for item in response["items"]], response["disabled"]) == (sent, [])
+
+
 def test_credential_revoked_during_a_claim_gets_nothing(
     access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -328,7 +328,8 @@ class PullQueue:
         released = [
             Settlement(each.stream, each.sequence, each.attempt, each.token, Verdict.RELEASE) for each in leases
         ]
-        await self._database.transact(lambda connection: queue.settle(connection, tenant, released), tenant=tenant)
+        if released:
+            await self._database.transact(lambda connection: queue.settle(connection, tenant, released), tenant=tenant)
 
     def wake(self, tenant: str, project: str, device: str) -> None:
         """Make the device's claims that wait for this project poll now."""

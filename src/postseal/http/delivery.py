@@ -605,9 +605,11 @@ class PullEndpoints:
                 [], self._lease_s, destinations.disabled, [OmittedDelivery(*row) for row in renewed]
             )
         leases = await self._queue.claim(caller, number, limit=claim.limit, wait_s=claim.wait, skip=skip, token=token)
-        if claim.wait and (leases or claim.only == ()):
+        if claim.wait:  # The destinations, the credential and the key may have changed during the wait.
             try:
-                await request.authenticate()  # The credential or the key may have been revoked during the wait.
+                destinations = await self._queue.find_destinations(caller)
+                if leases or claim.only == ():
+                    await request.authenticate()
             except (Refused, Unavailable):
                 await self._queue.release(caller.tenant, leases)
                 raise
