@@ -34,6 +34,7 @@ from postseal.delivery.push.secrets import (
 )
 from postseal.errors import AdminError, Reason, StartupError, Unavailable
 from postseal.limits import Cache
+from postseal.private_files import exists
 from postseal.registry.operation import INSERT_PLATFORM_EVENT, Document, Operator, Result, SecretResult, View, doc
 from postseal.rules.delivery import Code
 from postseal.settings import Settings
@@ -41,6 +42,8 @@ from postseal.settings import Settings
 MAX_OVERLAP_HOURS: Final = 30 * 24
 MAX_SECRETS: Final = 8
 """Secrets of a destination that can be valid at once. Each adds a signature to every request."""
+FIRST_START_ATTEMPTS: Final = 6
+"""Only the database can say that a missing key may be created, and a new embedded database can be slow."""
 TARGET_TTL_S: Final = 5.0
 MAX_TARGETS: Final = 10_000
 
@@ -94,10 +97,12 @@ def deployment_key(settings: Settings, fingerprint: bytes | None) -> DeploymentK
 
 async def load_key_at_start(settings: Settings, database: Database) -> DeploymentKey:
     """Load the deployment key, without checking its fingerprint during a database outage. Raises StartupError."""
-    try:
-        return deployment_key(settings, await database.transact(read_fingerprint, tenant=None))
-    except (Unavailable, InsufficientPrivilege):  # The process must start, so that `/readyz` can name the fault.
-        return load_deployment_key(deployment_key_file(settings), make=False)
+    file = deployment_key_file(settings)
+    is_first_start = settings.database_url is None and not exists(file)
+    for _ in range(FIRST_START_ATTEMPTS if is_first_start else 1):
+        with suppress(Unavailable, InsufficientPrivilege):  # The process must start, so `/readyz` can name the fault.
+            return deployment_key(settings, await database.transact(read_fingerprint, tenant=None))
+    return load_deployment_key(file, make=False)
 
 
 async def load_key(operator: Operator) -> DeploymentKey:

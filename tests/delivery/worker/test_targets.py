@@ -1,6 +1,7 @@
 """The worker's cache of secrets."""
 
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from queueing import KEY, SHARED, StillClock, at_once, batch_worker, delivering, fill, make_destination, run_batch, sql
@@ -13,6 +14,7 @@ from postseal.database.pool import Database, Part
 from postseal.delivery import destinations
 from postseal.delivery.destination_secrets import TARGET_TTL_S, Target, Targets, load_key_at_start
 from postseal.delivery.push.secrets import DeploymentKey, for_receiver
+from postseal.errors import Unavailable
 from postseal.private_files import write_private
 from postseal.registry.operation import Operator
 from postseal.rules.delivery import Code
@@ -27,6 +29,15 @@ async def test_a_missing_grant_does_not_prevent_the_start(access: Access, databa
     await load_key_at_start(settings, database)
     sql(access, "REVOKE ALL ON deployment_key FROM postseal_delivery")
     assert isinstance(await load_key_at_start(settings, database), DeploymentKey)
+
+
+async def test_the_first_start_waits_for_a_slow_database_to_create_the_key(tmp_path: Path):
+    """The service exited, and advised copying a key that had never existed."""
+    slow = Mock(Database, transact=AsyncMock(side_effect=[Unavailable("slow"), None]))
+    assert isinstance(await load_key_at_start(Settings(data_dir=tmp_path), slow), DeploymentKey)
+    slow.transact.side_effect = Unavailable("down")
+    assert isinstance(await load_key_at_start(Settings(data_dir=tmp_path), slow), DeploymentKey)
+    assert slow.transact.call_count == 3, "with a key, the start does not wait"
 
 
 async def test_a_lock_on_the_webhooks_does_not_delay_a_destination(access: Access, database: Database):
