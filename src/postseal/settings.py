@@ -67,7 +67,9 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     kinds_dir: Annotated[str | None, _meta("Directory of JSON Schemas for the custom kinds that all tenants share")] = (
         None
     )
-    sync_permits_per_s: Annotated[float, _meta("Envelopes per device, including refusals", gt=0, le=1e6)] = 500.0
+    sync_permits_per_s: Annotated[
+        float, _meta("Envelopes per device, including refusals; also claims", gt=0, le=1e6)
+    ] = 500.0
     sync_burst: Annotated[int, _meta("Burst size for `sync_permits_per_s`", ge=100)] = 5000
     peer_permits_per_s: Annotated[float, _meta("Failed authentications per network peer", gt=0, le=1e6)] = 20.0
     peer_burst: Annotated[int, _meta("Burst size for `peer_permits_per_s`", ge=1)] = 200

@@ -311,7 +311,7 @@ class Inbox:
             return
         *destination, identity = addressee
         if destination != [project, caller.device]:
-            raise Refused(Reason.PAYLOAD_INVALID, "$.data.command was not sent to this device")
+            raise Refused(Reason.PAYLOAD_INVALID, "$.data.command was not sent to this device, so delete the result")
         # This idempotency key allows one result per command, and proves that the device has received the command.
         if key != RESULT_KEY_PREFIX + identity.hex():
             raise Refused(Reason.PAYLOAD_INVALID, "$.idempotencyKey must be `result:` and the command's event identity")
