@@ -36,7 +36,7 @@ from postseal.rules import keys as rules
 from postseal.rules.keys import MAX_KEYS, Blocker, BlockerKind, KeyState, Use
 from postseal.rules.stream import StreamKey
 from postseal.wire import ed25519
-from postseal.wire.envelope import from_base64url
+from postseal.wire.envelope import MAX_INTEGER, from_base64url
 
 # Expressions for a row `k` of `keys` or `signing_keys`. A retiring key expires by the database's clock.
 STATE_NOW: LiteralString = (
@@ -355,13 +355,24 @@ class KeyName(Request):
 BUMP_KEYSET: LiteralString = """
 INSERT INTO keysets (tenant, version) VALUES (%(tenant)s, extract(epoch FROM clock_timestamp()) * 1000)
 ON CONFLICT (tenant) DO UPDATE
-SET version = greatest(keysets.version + 1, excluded.version)
+SET version = greatest(keysets.version + 1, excluded.version) WHERE keysets.version < %(max_version)s
 """
 SET_STATE: LiteralString = """
 UPDATE keys SET state = %(state)s, accept_until = NULL, changed_at = clock_timestamp()
 WHERE tenant = %(tenant)s AND keyid = %(keyid)s
 """
 SET_SIGNING_STATE: LiteralString = SET_STATE.replace("UPDATE keys", "UPDATE signing_keys")
+
+
+async def bump_keyset(operator: Operator) -> None:
+    """Lock the tenant's key set and raise its version. Raises AdminError."""
+    if not await operator.execute(BUMP_KEYSET, max_version=MAX_INTEGER):
+        repair = f"UPDATE postseal.keysets SET version = 1 WHERE tenant = '{operator.tenant}'"  # noqa: S608 - advice
+        raise AdminError(
+            Reason.CONFLICT,
+            f"the key set's version is at its maximum: as the database's owner, run `{repair}`, then try again. "
+            "Afterwards enrol the tenant's devices again, because a device ignores versions below one that it has seen",
+        )
 
 
 @operation(
@@ -435,7 +446,7 @@ async def _lock_key(operator: Operator, keyid: str) -> StoredKey:
     """Authorise a change, take its locks, and read the key again under them."""
     device = (await _require_key(operator, keyid)).device
     if device is None:
-        await operator.execute(BUMP_KEYSET)
+        await bump_keyset(operator)
     else:
         await devices.lock_with_streams(operator, device)
     return await _require_key(operator, keyid)

@@ -346,7 +346,7 @@ class Rotation:
 
 async def add(operator: Operator, public_key: bytes, state: KeyState = KeyState.ACTIVE) -> str:
     """Register the active or the next key in the current transaction, and return its id. Raises AdminError."""
-    await operator.execute(keys.BUMP_KEYSET)
+    await keys.bump_keyset(operator)
     keyid = await _insert(operator, public_key, state)
     await operator.audit("signing-key.add-next" if state is KeyState.NEXT else "signing-key.create", keyid=keyid)
     return keyid
@@ -357,7 +357,7 @@ async def rotate(operator: Operator, public_key: bytes, *, overlap_s: int) -> Ro
 
     `public_key` becomes the next key, or the active key if the tenant has no next key.
     """
-    await operator.execute(keys.BUMP_KEYSET)
+    await keys.bump_keyset(operator)
     _, keyid = await _find_current(operator)
     parameters = {"tenant": operator.tenant, "overlap_s": overlap_s}
     cursor = await operator.connection.execute(keys.START_RETIRING_SIGNING, parameters)
