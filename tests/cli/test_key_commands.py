@@ -154,3 +154,48 @@ def test_ending_the_newest_key_says_how_to_keep_the_device_working(
     assert advice in ran.err
     assert commands("key", "register", "acme", "d1", "--public-key", new_key()[0]).code == 0
     assert commands("key", verb, "acme", own).err == ""
+
+
+@pytest.mark.parametrize("at", ["infinity", "-infinity", "20000-01-01Z", "9999-12-31 23:59:59Z", "0044-03-15Z BC"])
+def test_rows_with_extreme_times_are_listed_and_revoked(commands: Cli, access: Access, device: Device, at: str) -> None:
+    """One such row made its whole list fail, so that nobody could find it."""
+    keyid = commands("key", "create", "acme", "--json").document["keyid"]
+    commands("fleet-code", "create", "acme", "f1", "--project", "apollo", "--max-devices", 1, "--expires-in", 999)
+    commands("hold", "place", "acme", "h1", "--reason", "audit")
+    commands("device", "invite", "acme", "d2", "--project", "apollo")
+    is_late = at[0] in "i29"
+    with as_owner(access) as owner:
+        for change in (
+            "credentials SET expires_at",
+            "fleet_codes SET expires_at",
+            "invitations SET expires_at",
+            "signing_keys SET registered_at",
+            "keys SET registered_at",
+            "key_uses SET last_at",
+            "holds SET placed_at",
+        ):
+            owner.execute(f"UPDATE {change} = %s".encode(), [at])
+    lists = ["credential list acme", "fleet-code list acme", "key list acme --signing", "hold list acme"]
+    for words in map(str.split, [*lists, "key list acme", "device list acme", *["device invitations acme"] * is_late]):
+        assert len(commands(*words).text.splitlines()) > 1
+        assert commands(*words, "--json").document["items"]
+    assert ("9999-01-01" if is_late else "1970-01-01") in commands("hold", "list", "acme").text
+    for line in (
+        f"key revoke acme {keyid}",
+        "credential revoke acme --all --device d1 --yes",
+        "fleet-code revoke acme f1",
+        "device withdraw acme --all --yes",
+        "hold release acme h1 --reason done",
+    ):
+        assert commands(*line.split()).code == 0, line
+
+
+def test_an_exhausted_key_set_version_gets_advice_that_works(commands: Cli, access: Access) -> None:
+    keyid = commands("key", "create", "acme", "--json").document["keyid"]
+    with as_owner(access) as owner:
+        owner.execute("UPDATE keysets SET version = 9007199254740991")
+        why = commands("key", "revoke", "acme", keyid).why
+        assert commands("key", "rotate", "acme").why == why
+        assert "`UPDATE" in why
+        owner.execute(why.split("`")[1].encode())
+    assert commands("key", "rotate", "acme").code == commands("key", "revoke", "acme", keyid).code == 0

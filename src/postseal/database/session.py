@@ -25,7 +25,7 @@ from psycopg.rows import TupleRow
 from structlog.typing import FilteringBoundLogger
 
 from postseal import names
-from postseal.database import arrays
+from postseal.database import arrays, timestamps
 from postseal.database.transaction import SET_SESSION, discard, is_discarded, within_deadline
 from postseal.errors import Unavailable
 from postseal.logs import logging_errors
@@ -452,6 +452,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             connection = await super().connect(_conninfo_of(endpoint, conninfo), **options)
         try:
             arrays.register(connection)
+            timestamps.register(connection)
             await connection._set_up(conninfo)  # noqa: SLF001 - the same class
             # Check the login last, so that `_set_up` notices a promotion even on a server with the wrong login.
             require_login(conninfo, connection._login)  # noqa: SLF001 - the same class

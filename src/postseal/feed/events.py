@@ -134,8 +134,9 @@ ORDER BY last_position
 # An expired payload is hidden even before the sweep deletes it, unless the tenant has a legal hold. `octet_length` does
 # not fetch a large payload, so the rows beyond `max_bytes` cost only their index probes.
 READ_EVENTS: LiteralString = """
-SELECT event_id::text, event_identity, floor(extract(epoch FROM accepted_at) * 1000)::bigint, keyid, payload, signature,
-       traceparent
+SELECT event_id::text, event_identity,
+       floor(extract(epoch FROM greatest(least(accepted_at, '9999-01-01Z'), 'epoch')) * 1000)::bigint,
+       keyid, payload, signature, traceparent
 FROM (
     SELECT *, sum(octet_length(payload)) OVER earlier AS earlier_bytes
     FROM unnest(%(streams)s::bigint[], %(sequences)s::bigint[]) WITH ORDINALITY AS w (stream, sequence, number)

@@ -103,9 +103,10 @@ WHERE mode = 'pull' AND highest > 0
        ) AS dead LIMIT 1)
 """
 # A device renews its credential when a third of the lifetime is left, so a healthy device never reaches a quarter.
+# The comparison uses seconds, because subtracting an infinite timestamp can fail.
 EXPIRES_SOON: LiteralString = """
     c.revoked_at IS NULL AND c.expires_at < (SELECT now() + interval '14 days')
-AND c.expires_at < now() + (c.expires_at - c.created_at) / 4
+AND 3 * date_part('epoch', c.expires_at) + date_part('epoch', c.created_at) < 4 * date_part('epoch', now())
 """
 # Whether credential `c` is unexpired, or the last of its chain. Revoking a chain leaves its expired credentials
 # unrevoked, and they must not count as the device's latest credential.

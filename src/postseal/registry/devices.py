@@ -263,7 +263,7 @@ class InvitationList(Result):
 # The cursor cannot tell apart a device's invitations of the same millisecond, so they stay on one page.
 LIST_INVITATIONS: LiteralString = """
 SELECT device, account, projects, adds_key, expires_at_ms
-FROM invitations, CAST(floor(extract(epoch FROM expires_at) * 1000) AS bigint) AS expires_at_ms
+FROM invitations, CAST(floor(extract(epoch FROM least(expires_at, '9999-01-01Z')) * 1000) AS bigint) AS expires_at_ms
 WHERE tenant = %(tenant)s AND keyid IS NULL AND clock_timestamp() < expires_at
   AND (device, expires_at_ms) > (split_part(%(after)s, ':', 1), split_part(%(after)s, ':', 2)::bigint)
   AND (%(allowed_projects)s::text[] IS NULL OR reach <@ %(allowed_projects)s::text[])

@@ -32,6 +32,7 @@ from psycopg import AsyncCursor
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
+from postseal.database.timestamps import LATEST
 from postseal.errors import AdminError, Reason, Refused, TenantFenced, plain_rule
 from postseal.limits import pause_if_busy, share_of
 from postseal.registry import OPERATION_MODULES
@@ -189,7 +190,7 @@ PairCursor = Annotated[str, Meta(pattern=rf"^{ID.pattern}(:{ID.pattern})?\Z", ma
 """The `after` of a list that is ordered by two values, such as `project:name`."""
 Time = Annotated[
     int,
-    Meta(ge=0, le=milliseconds(datetime(9999, 1, 1, tzinfo=UTC)), extra={"metavar": "TIME", "parse": parse_time}),
+    Meta(ge=0, le=milliseconds(LATEST), extra={"metavar": "TIME", "parse": parse_time}),
 ]
 """ISO 8601 on the command line, in UTC unless it has an offset."""
 
