@@ -323,12 +323,13 @@ def choose(
     return list(active.values())[len(running) :]
 
 
-# A seek replaces the cursor's token, which ends the backoff but not the lease. A claim in the future, or a retry
-# later than MAX_RETRY_AFTER_S allows, means that the database's clock was set back.
+# A seek replaces the cursor's token, which ends the backoff but not the lease. A claim in the future means that the
+# database's clock was set back. No setting or receiver can make a lease or a retry wait for more than an hour.
 IS_DUE: LiteralString = """
 c.position < f.head AND (
     (w.leased_until > now()) IS NOT TRUE AND (w.retry_at > now() AND c.reader = w.token) IS NOT TRUE
-    OR w.claimed_at > clock_timestamp() + interval '1 minute' OR w.retry_at > clock_timestamp() + interval '61 minutes'
+    OR w.claimed_at > clock_timestamp() + interval '1 minute'
+    OR greatest(w.leased_until, w.retry_at) > clock_timestamp() + interval '61 minutes'
 )
 """
 # The longest time for which a webhook has been due. The caller replaces {scope} with a WHERE or LIMIT clause.

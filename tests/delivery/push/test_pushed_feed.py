@@ -360,6 +360,20 @@ async def test_a_retry_that_was_scheduled_during_a_clock_jump_is_due(project: Pr
         assert await project.pusher.once() == due
 
 
+@pytest.mark.parametrize(
+    ("claimed_in", "ends_in", "due"), [("0", "1 hour", 0), ("30 min", "31 min", 1), ("0", "900 years", 1)]
+)
+async def test_an_impossible_lease_does_not_stop_a_webhook(project: Project, claimed_in: str, ends_in: str, due: int):
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    with as_owner(project.access) as owner:
+        owner.execute(
+            "UPDATE webhooks"
+            " SET token = gen_random_uuid(), claimed_at = now() + %s::interval, leased_until = now() + %s::interval",
+            [claimed_in, ends_in],
+        )
+    assert await project.pusher.once() == due
+
+
 @pytest.mark.parametrize("is_committed", [False, True])
 async def test_a_result_is_recorded_once_despite_a_database_error(
     project: Project, monkeypatch: pytest.MonkeyPatch, is_committed: bool
