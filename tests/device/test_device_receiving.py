@@ -465,6 +465,13 @@ def test_a_new_key_helps_when_the_claim_numbers_are_used_up(plane: Plane, device
     assert device.receive(print).handled == 1
 
 
+def test_a_stored_claim_number_beyond_the_protocol_does_not_blame_a_proxy(plane: Plane, device: Device):
+    device.receive(print)
+    plane.query("UPDATE claim_numbers SET number = 9223372036854775807 WHERE tenant = %s")
+    with pytest.raises(NotEnrolled, match="rotate-key"):
+        device.receive(print)
+
+
 def test_a_disk_that_fills_in_the_handler_repeats_nothing(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

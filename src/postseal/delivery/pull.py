@@ -27,7 +27,7 @@ from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.tasks import Waiters
-from postseal.wire.envelope import MAX_PAYLOAD_BYTES
+from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES
 
 POLL_INTERVAL_S = 1.0
 CLEANUP_S = 1.0
@@ -223,7 +223,7 @@ class PullQueue:
         async def advance(connection: Connection) -> None:
             if not (await connection.execute(ADVANCE_NUMBER, parameters)).rowcount:
                 [[highest]] = await (await connection.execute(HIGHEST_NUMBER, parameters)).fetchall()
-                raise ClaimRepeated(highest)
+                raise ClaimRepeated(min(highest, MAX_INTEGER))  # A device cannot read a higher number.
 
         await self._database.transact(advance, tenant=number.tenant)
 
