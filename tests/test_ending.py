@@ -37,6 +37,16 @@ print("never")
     assert run_program(program) == (128 + number, ["step", "released"])
 
 
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_that_is_not_deferred_is_explained(number: signal.Signals) -> None:
+    program = f"""
+with explaining_interruption(lambda: print("unknown", flush=True)):
+    send_signal({number})
+    print("never")
+"""
+    assert run_program(program) == (128 + number, ["unknown"])
+
+
 def test_deferred_signal_exits_at_a_safe_point() -> None:
     program = """
 with defer_signals():

@@ -78,14 +78,23 @@ def defer_signals() -> Generator[None]:
 
 @contextmanager
 def explaining_interruption(explain: Callable[[], None]) -> Generator[None]:
-    """Call `explain` if a signal, even a second one, ends the block. It can warn that a commit may have succeeded."""
+    """Call `explain` if a signal, even a second one, ends the block. It can warn that a commit may have succeeded.
+
+    Enter this block before `defer_signals`, whose end can also exit. Main thread only.
+    """
     _signals.explain = explain
+    fatal = [number for number in list_stop_signals() if signal.getsignal(number) == signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, lambda number, _frame: _signals.exit_now(number))
     try:
         yield
-    except SystemExit:
-        explain()
+    except (KeyboardInterrupt, SystemExit) as error:
+        if error.args != (1,):  # A failure has its own message.
+            explain()
         raise
     finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
         _signals.explain = None
 
 

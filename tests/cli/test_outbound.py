@@ -3,6 +3,7 @@
 import asyncio
 import json
 import secrets
+import signal
 import stat
 import sys
 from collections.abc import Coroutine
@@ -19,6 +20,8 @@ from ran import Cli
 from applications import new_application
 from fleet import as_owner
 from outgoing import Destination, decision, insert_intent, new_destination, new_tenant, require_whole
+from postseal import process
+from postseal.cli import operations
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import pending
@@ -366,6 +369,43 @@ def test_an_enqueue_with_an_unknown_outcome_prints_the_idempotency_key_that_it_u
         advice = outbound("delivery", "enqueue", "acme", "apollo", destination.name, "--data", content).err
     assert advice.count("outcome is unknown") == 1
     assert enqueued(outbound, "--data", content, *advice.split()[-2:])["sequence"] == 1
+
+
+@pytest.mark.parametrize("moment", ["run_until_signal", "_run_locally"])
+def test_a_signal_after_the_commit_prints_the_idempotency_key(
+    outbound: Cli, destination: Destination, monkeypatch: pytest.MonkeyPatch, moment: str
+) -> None:
+    """The command ended without any output, so its repeat enqueued a second delivery."""
+    run, content = getattr(operations, moment), data()
+    with monkeypatch.context() as patch:
+        patch.setattr("postseal.process._signals", type(process._signals)())
+        patch.setattr(operations, moment, lambda *given: (run(*given), signal.raise_signal(signal.SIGINT))[0])
+        ran = outbound("delivery", "enqueue", "acme", "apollo", destination.name, "--data", content)
+    assert (ran.code, ran.err.count("only with --idempotency-key")) == (130, 1)
+    assert enqueued(outbound, "--data", content, *ran.err.split()[-2:])["sequence"] == 1
+
+
+@pytest.mark.parametrize("failure", [Unavailable("no answer"), psycopg.OperationalError("closed"), psycopg.DataError()])
+@pytest.mark.parametrize(
+    ("module", "command"),
+    [
+        ("operations", "dead-letter list"),
+        ("operations", "dead-letter redrive --all"),  # Its preview fails.
+        ("recovery", "verify"),
+        ("recovery", "recover --dry-run"),
+        ("command", "sweep --dry-run"),
+        ("command", "feed tail acme apollo"),
+    ],
+)
+def test_a_failed_read_has_no_unknown_outcome(
+    outbound: Cli, monkeypatch: pytest.MonkeyPatch, module: str, command: str, failure: Exception
+) -> None:
+    def fail(flow: Coroutine[Any, Any, object]) -> None:
+        flow.close()
+        raise failure
+
+    monkeypatch.setattr(f"postseal.cli.{module}.run_until_signal", fail)
+    assert outbound(*command.split()).why.endswith(". Try again\n")
 
 
 def test_a_redrive_does_not_count_an_expired_command_as_rejected(

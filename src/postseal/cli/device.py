@@ -8,10 +8,11 @@ from typing import Annotated
 from typer import Argument, BadParameter, Option, Typer
 
 from postseal.cli.command import Session, TenantName, command
-from postseal.cli.output import record
+from postseal.cli.output import OUTCOME_UNKNOWN, record, say
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError, Reason, Refused, Unavailable
 from postseal.private_files import write_private
+from postseal.process import explaining_interruption
 from postseal.registry.devices import NewInvitation, invite_device
 from postseal.registry.enrolment import Enrolled, enrol
 from postseal.registry.operation import Operator
@@ -59,9 +60,10 @@ def enroll(
                 overlap_s=session.settings.rotation_overlap_s,
             )
 
-    enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
-    del enrolled["again"], enrolled["tenantCreatedAtUs"]  # Only a device that enrols itself needs them.
-    session.print(enrolled)
+    with explaining_interruption(lambda: say(OUTCOME_UNKNOWN)):
+        enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
+        del enrolled["again"], enrolled["tenantCreatedAtUs"]  # Only a device that enrols itself needs them.
+        session.print(enrolled)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from typer import BadParameter, Option, Typer
 
 from postseal.cli.command import ProjectName, Session, TenantName, command
 from postseal.cli.operations import RemoteService, RemoteUnavailable
-from postseal.cli.output import echo, fail, print_json, say, text
+from postseal.cli.output import TRY_AGAIN, database_errors, echo, fail, print_json, say, text
 from postseal.database.pool import Connection, Database, Part
 from postseal.errors import REPEATED_PAGE, AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
@@ -29,6 +29,7 @@ app = Typer()
 
 
 @command(app, "tail")
+@database_errors(TRY_AGAIN)
 def tail(
     session: Session,
     tenant: TenantName,

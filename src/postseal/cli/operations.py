@@ -2,9 +2,8 @@
 
 import os
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
-from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
+from contextlib import AsyncExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from inspect import Parameter, Signature
 from pathlib import Path
 from time import monotonic, sleep
@@ -18,10 +17,11 @@ from typer import Argument, BadParameter, Option, Typer
 from postseal.cli.command import Session, command
 from postseal.cli.output import (
     OUTCOME_UNKNOWN,
+    TRY_AGAIN,
     confirm,
+    database_errors,
     echo,
     fail,
-    one_line_errors,
     print_json,
     print_record,
     print_table,
@@ -171,21 +171,31 @@ def _call(
         for name, field in usage.arguments.items()
         if name in given
     }
-    if yes or _is_confirmed(operation, request, inputs, run):
-        result: Document = document_of(run(operation, request))
-    else:
-        result = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
-    if operation.progress and wait_s:
-        try:
-            result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
-        except PostsealError as error:
-            _report(session, operation, arguments, inputs, result)
-            fail(f"the request is stored, so do not repeat it. Only the wait failed: {error}")
-        except (KeyboardInterrupt, SystemExit):
+    with database_errors(TRY_AGAIN):
+        is_confirmed = yes or _is_confirmed(operation, request, inputs, run)
+    request, if_unknown = _prepare_repeat(operation, request)
+    result: Document = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
+    is_waiting = False
+
+    def explain() -> None:
+        if is_waiting:
             say("the request is stored, so do not repeat it. Only the wait was interrupted")
             _report(session, operation, arguments, inputs, result)
-            raise
-    _report(session, operation, arguments, inputs, result)
+        elif if_unknown:
+            say(if_unknown)
+
+    # The block includes the output, because until then the user does not know that the request has committed.
+    with explaining_interruption(explain), database_errors(if_unknown or TRY_AGAIN):
+        if is_confirmed:
+            result = document_of(run(operation, request))
+        if operation.progress and wait_s:
+            is_waiting = True
+            try:
+                result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
+            except PostsealError as error:
+                _report(session, operation, arguments, inputs, result)
+                fail(f"the request is stored, so do not repeat it. Only the wait failed: {error}")
+        _report(session, operation, arguments, inputs, result)
 
 
 def _report(session: Session, operation: AnyOperation, arguments: Document, inputs: Document, result: Document) -> None:
@@ -325,8 +335,6 @@ def _runner(
 
 
 def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, request: Request) -> Any:
-    request, if_unknown = _prepare_repeat(operation, request)
-
     async def run(access: Access) -> Any:
         async with AsyncExitStack() as stack:
             admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
@@ -349,12 +357,8 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
             return pager.result
 
     may_be_first = operation.command.startswith("tenant create")
-    with session.access(migrates=may_be_first, creates=may_be_first) as access, ExitStack() as advice:
+    with session.access(migrates=may_be_first, creates=may_be_first) as access:
         access.check(needs_durability=False)
-        if if_unknown:
-            if "idempotency_key" in operation.fields:
-                advice.enter_context(one_line_errors(if_unknown))
-            advice.enter_context(explaining_interruption(partial(say, if_unknown)))
         return run_until_signal(run(access))
 
 
@@ -520,10 +524,6 @@ class RemoteService:
             if (document := arguments.get("document")) and (key := document.get("idempotencyKey")):
                 advice += f". Repeat the command only with --idempotency-key {key}"
             raise RemoteUnavailable(f"{TENANT_FENCED}: {advice}") from None
-        except KeyboardInterrupt:
-            if advice := arguments.get("if_unknown"):
-                say(advice)
-            raise
 
 
 def _encode(operation: AnyOperation, request: Request) -> tuple[str, dict[str, Any]]:

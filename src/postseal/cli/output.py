@@ -14,6 +14,7 @@ from postseal.errors import PORT_IN_USE, PostsealError, TenantFenced, Unavailabl
 
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
+TRY_AGAIN = "Try again"
 REMEDIES = {  # by SQLSTATE
     "42501": (
         "Use the login that owns the database and has CREATEROLE. "
@@ -114,8 +115,26 @@ def text(value: object) -> str:
 
 
 @contextmanager
-def one_line_errors(if_unknown: str = OUTCOME_UNKNOWN) -> Generator[None]:
+def one_line_errors() -> Generator[None]:
     """Report expected errors in one line and exit with 1. Bugs keep their traceback."""
+    try:
+        with database_errors(OUTCOME_UNKNOWN):
+            yield
+    except PostsealError as error:
+        fail(str(error))
+    except OSError as error:
+        if error.errno == errno.EPIPE:
+            raise
+        advice = {
+            errno.ENOSPC: ". Free some space, or write to another disk.",
+            errno.EADDRINUSE: ". " + PORT_IN_USE.format(option="--port"),
+        }.get(error.errno or 0, "")
+        fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}{advice}")
+
+
+@contextmanager
+def database_errors(advice: str) -> Generator[None]:
+    """Report the database's errors like `one_line_errors`. `advice` follows an error that has no remedy of its own."""
     try:
         yield
     except TenantFenced as error:
@@ -127,24 +146,14 @@ def one_line_errors(if_unknown: str = OUTCOME_UNKNOWN) -> Generator[None]:
     except Unavailable as error:
         # A command prints no log, so it names the cause itself.
         cause = error.__cause__ or error.__context__
-        fail(_explain_database_error(cause, if_unknown) or f"{str(error).rstrip('.')}. {if_unknown}")
-    except PostsealError as error:
-        fail(str(error))
-    except OSError as error:
-        if error.errno == errno.EPIPE:
-            raise
-        advice = {
-            errno.ENOSPC: ". Free some space, or write to another disk.",
-            errno.EADDRINUSE: ". " + PORT_IN_USE.format(option="--port"),
-        }.get(error.errno or 0, "")
-        fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}{advice}")
+        fail(_explain_database_error(cause, advice) or f"{str(error).rstrip('.')}. {advice}")
     except Exception as error:
-        if explanation := _explain_database_error(error, if_unknown):
+        if explanation := _explain_database_error(error, advice):
             fail(explanation)
         raise
 
 
-def _explain_database_error(error: BaseException | None, if_unknown: str) -> str | None:
+def _explain_database_error(error: BaseException | None, advice: str) -> str | None:
     """Return the problem and the remedy of a psycopg error, or None for any other error."""
     if (diagnostic := getattr(error, "diag", None)) is None:
         return None
@@ -156,9 +165,9 @@ def _explain_database_error(error: BaseException | None, if_unknown: str) -> str
     if is_lost:
         return (
             f"lost the connection to the database: {problem}. The server may have stopped, or this command stalled "
-            f"for 10 s. {if_unknown}"
+            f"for 10 s. {advice}"
         )
-    remedy = REMEDIES.get(diagnostic.sqlstate, f"See PostgreSQL's log. {if_unknown}")
+    remedy = REMEDIES.get(diagnostic.sqlstate, f"See PostgreSQL's log. {advice}")
     return f"the database refused: {problem}. {remedy}"
 
 

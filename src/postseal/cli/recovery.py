@@ -4,7 +4,7 @@
 
 from collections import Counter
 from collections.abc import Generator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,9 @@ from typer import BadParameter, Exit, Option, Typer
 from postseal.cli.command import Session, command
 from postseal.cli.output import (
     OUTCOME_UNKNOWN,
+    TRY_AGAIN,
     Record,
+    database_errors,
     echo,
     fail,
     print_json,
@@ -55,6 +57,7 @@ app = Typer()
 
 
 @command(app, "backup")
+@database_errors(TRY_AGAIN)
 def backup_database(
     session: Session,
     *,
@@ -152,7 +155,7 @@ def archive_events(
     from postseal.recovery.archive import archive, open_storage
 
     storage, age = open_storage(to), timedelta(days=older_than_days)
-    with session.access(as_owner=True) as access, explaining_interruption(partial(say, OUTCOME_UNKNOWN)):
+    with explaining_interruption(partial(say, OUTCOME_UNKNOWN)), session.access(as_owner=True) as access:
         archived = run_until_signal(archive(access, storage, age, session.account, only=tenant))
     session.print(record(archived))
     if archived.locked:
@@ -160,6 +163,7 @@ def archive_events(
 
 
 @command(app, "verify")
+@database_errors(TRY_AGAIN)
 def verify_database(
     session: Session,
     *,
@@ -270,10 +274,10 @@ def recover_database(
 
     if skip and dry_run:
         raise BadParameter("Use --skip or --dry-run, not both.")
-    with session.access() as access:
+    advice = database_errors(TRY_AGAIN) if dry_run else explaining_interruption(partial(say, OUTCOME_UNKNOWN))
+    with advice, session.access() as access:
         access.check()
-        with nullcontext() if dry_run else explaining_interruption(partial(say, OUTCOME_UNKNOWN)):
-            result = record(run_until_signal(run(access)))
+        result = record(run_until_signal(run(access)))
     result |= {name: section(result[name]) for name in ("leases", "deadLetters", "gaps", "quiet")}
     (print_json if session.as_json else _print_recovery)(result)
 

@@ -18,7 +18,17 @@ from typer import BadParameter, Option, Typer, progressbar
 
 from postseal import logs, tracing
 from postseal.cli.command import Session, command
-from postseal.cli.output import OUTCOME_UNKNOWN, echo, fail, print_json, print_table, record, say
+from postseal.cli.output import (
+    OUTCOME_UNKNOWN,
+    TRY_AGAIN,
+    database_errors,
+    echo,
+    fail,
+    print_json,
+    print_table,
+    record,
+    say,
+)
 from postseal.cli.program import parse_text
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS, home_of
@@ -167,7 +177,8 @@ def sweep(
     if once and dry_run:
         raise BadParameter("Use --once or --dry-run, not both.")
     if dry_run:
-        _print_expired(session, [record(row) for row in session.run(Part.SWEEP, survey)])
+        with database_errors(TRY_AGAIN):
+            _print_expired(session, [record(row) for row in session.run(Part.SWEEP, survey)])
         return
     settings = session.settings
     logs.configure(settings.log_level)

@@ -108,7 +108,7 @@ def watching(connection: psycopg.BaseConnection[Any], conninfo: str) -> Generato
         exit_if_signalled()
         if silent.is_set():
             raise ServerSilent(
-                f"The database at {host}, port {port} did not answer for {SILENT_S:g} s. The outcome is unknown. "
+                f"The database at {host}, port {port} did not answer for {SILENT_S:g} s. A write may have committed. "
                 "Repeat the command when that server is back or a standby has been promoted."
             ) from None
         raise
