@@ -471,3 +471,10 @@ def test_another_projects_backlog_does_not_hide_pending_deliveries(
         assert visitor.get(f"/{tenant.name}/{project}/now").find(r"([\d+]+) pending now") == [shown]
     for destination, shown in (("orders", ["5"]), ("ledger", [])):
         assert visitor.get(f"{tenant.base}deliveries?destination={destination}").find('count info">(.*?)<') == shown
+
+
+def test_a_failed_read_has_no_unknown_outcome(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    visitor = site.sign_in()
+    monkeypatch.setattr("postseal.registry.operation.Operator.fetch", None)
+    page = visitor.get(sample.base + "audit/holds")
+    assert (page.status, "unexpected error" in page.text, "unknown" in page.text) == (503, True, False)

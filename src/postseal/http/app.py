@@ -201,8 +201,10 @@ class App:
                 # The exception's message is omitted because it may quote the request.
                 log = _log.bind(correlation_id=correlation.text(correlation_id))
                 log.error("unexpected error", **cause_of(error))
-                advice = "Check the state, then retry. The service's log has the cause under the correlation id."
-                refused = Refused(Reason.UNAVAILABLE, f"An unexpected error left the outcome unknown. {advice}")
+                is_read = request.scope["method"] in ("GET", "HEAD")
+                effect = "ended the request" if is_read else "left the outcome unknown. Check the state, then retry"
+                advice = "The service's log has the cause under the correlation id."
+                refused = Refused(Reason.UNAVAILABLE, f"An unexpected error {effect}. {advice}")
         # Break any reference cycle that would keep the request body in memory.
         error.__traceback__ = error.__context__ = None
         refusal = Refusal(refused.reason, correlation_id, refused.detail)
