@@ -7,10 +7,12 @@ import re
 import shlex
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from string import Template
 
 import msgspec
+import psycopg
 import pytest
 import structlog
 import tables
@@ -225,3 +227,14 @@ def test_the_devices_of_a_stolen_fleet_code_are_found_and_shut_out(deployment: A
 
 def test_every_block_is_run():
     assert PAGE.count("```sh") == len(BLOCKS)
+
+
+def test_a_thiefs_open_transaction_does_not_keep_a_role_usable(empty: Access) -> None:
+    """The thief's uncommitted password change blocked NOLOGIN, and the restart then aborted it."""
+    [block] = re.findall(r"```sql\n(.*?)```", PAGE, re.DOTALL)
+    empty.migrate()
+    with closing(psycopg.connect(empty.of(Part.ADMIN))) as thief, as_owner(empty) as owner:
+        thief.execute("ALTER ROLE CURRENT_USER PASSWORD 'mine'")
+        owner.execute(block.replace("postseal_", f"{empty.prefix}_").replace("\\;", ";").replace("1s", "60s").encode())
+    with pytest.raises(psycopg.OperationalError, match="not permitted to log in"):
+        psycopg.connect(empty.of(Part.ADMIN))
