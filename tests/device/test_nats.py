@@ -646,6 +646,15 @@ async def test_sender_names_both_size_limits(broker: Broker, client: Client):
             assert re.search("max_payload.*max_msg_size", str(failed.advice))
 
 
+async def test_sender_uses_nearly_all_of_the_brokers_size_limit(broker: Broker, client: Client):
+    """A margin of 4 KiB for the headers refused every message if the limit was small."""
+    await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        results = [await sender.send(push("a", body=bytes(client.max_payload - less))) for less in range(0, 1000, 50)]
+    assert results[-1].delivered
+    assert all(each.delivered or each.status == 413 for each in results)
+
+
 async def test_a_denied_subject_fails_at_once_and_alone(broker: Broker, client: Client):
     """Regression: the attempt waited for its timeout, and then blamed a silent broker."""
     broker.restrict('publish: {deny: "postseal.deliveries.a.apollo.denied"}')

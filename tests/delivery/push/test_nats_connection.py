@@ -89,6 +89,21 @@ async def test_each_new_cause_of_an_outage_is_logged_in_words(monkeypatch: pytes
     assert "hush" not in str(logged)
 
 
+@pytest.mark.anyio
+@pytest.mark.parametrize("text", [b"maximum connections exceeded", b"maximum account active connections exceeded"])
+async def test_a_connection_limit_is_named(text: bytes) -> None:
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            writer.write(b"INFO {}\r\n")
+            await reader.readuntil(b"PING\r\n")
+            writer.write(b"-ERR '%b'\r\n" % text)
+
+    async with await asyncio.start_server(refuse, "127.0.0.1") as listener:
+        url = f"nats://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+        async with configured_sender(Settings(nats_url=url), 1) as sender:
+            assert "max_connections" in str((await sender.send(to("nats:orders"))).advice)
+
+
 @pytest.mark.parametrize(
     "url",
     [

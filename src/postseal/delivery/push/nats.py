@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from nats.aio.client import Client
 
 NATS_URL = re.compile("nats:([a-z0-9_-]{1,63})")
-HEADER_BYTES = 4096  # Headers count towards the broker's limit, and exceeding it would close the connection.
+LIBRARY_HEADER_BYTES = 256  # The library adds the first line of the headers, and the name of the expected stream.
 MAX_ACK_BYTES = 4096  # Bounds the JSON that is parsed: any subscriber can reply in place of the stream.
 MESSAGE_TOO_LARGE, STORE_FAILED = 10054, 10077  # JetStream's error codes. A full stream gives the second.
 
@@ -147,12 +147,13 @@ class NatsSender:
     async def _publish(self, client: "Client", request: PushRequest, name: str) -> AttemptResult:
         from nats.js.errors import APIError, NoStreamResponseError  # noqa: PLC0415 - the library is optional
 
-        if len(request.body) + HEADER_BYTES > client.max_payload:
-            return _TOO_LARGE
         # A dot would put tenant `a.b` inside the subjects of tenant `a`. No id contains a tilde.
         tenant, project = request.tenant.replace(".", "~"), request.project.replace(".", "~")
         stream, prefix = f"POSTSEAL_DELIVERIES_{tenant}", f"postseal.deliveries.{tenant}"
         headers = {"Nats-Msg-Id": str(request.delivery), "Content-Type": request.media_type, **request.signature}
+        header_bytes = LIBRARY_HEADER_BYTES + sum(len(f"{key}: {value}\r\n") for key, value in headers.items())
+        if header_bytes + len(request.body) > client.max_payload:  # The broker would close the connection.
+            return _TOO_LARGE
         try:
             await client.jetstream().publish(
                 f"{prefix}.{project}.{name}", request.body, timeout=self._timeout_s, stream=stream, headers=headers
@@ -165,7 +166,10 @@ class NatsSender:
                 advice = f"The stream {stream} cannot store the message. Make room in it."
                 return AttemptResult(Code.STATUS_5XX, status=HTTPStatus.INSUFFICIENT_STORAGE, advice=advice)
             # A stream without a leader looks like a missing stream. The receiver is not at fault in either case.
-            advice = f"JetStream is unavailable, or has no stream {stream} with the subjects {prefix}.>. Check both."
+            advice = (
+                f"JetStream is unavailable, or has no stream {stream} with the subjects {prefix}.>. "
+                "Check both, and the account's storage limit."
+            )
             return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
         return AttemptResult()
 
