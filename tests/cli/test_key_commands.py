@@ -141,6 +141,28 @@ def test_revoking_the_active_signing_key_warns_and_names_the_fix(commands: Cli) 
     assert commands("key", "create", "acme").code == 0
 
 
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_removing_a_signing_key_warns_of_devices_that_missed_its_rotation(
+    commands: Cli, access: Access, *, is_revoked: bool
+) -> None:
+    """A revoked key does not sign the key set, so its removal changes nothing for a device."""
+    keyid = commands("key", "create", "acme", "--json").document["keyid"]
+    commands("key", "rotate", "acme", "--overlap-hours", 0)
+    if is_revoked:
+        commands("key", "revoke", "acme", keyid)
+    for name in ("away", "retired", "present"):
+        enrol(access, name)
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO presence SELECT tenant, device, 'apollo' FROM devices")
+        owner.execute("UPDATE signing_keys SET changed_at = now() - interval '200 days'")
+        assert commands("key", "remove", "acme", keyid, "--dry-run").err == ""
+        owner.execute("UPDATE presence SET last_seen_at = now() - interval '201 days' WHERE device <> 'present'")
+        owner.execute("UPDATE devices SET retired_at = now() WHERE device = 'retired'")
+    for options in (["--dry-run"], []):
+        ran = commands("key", "remove", "acme", keyid, *options)
+        assert (ran.code, "not seen since this key was replaced: 1." in ran.err) == (0, not is_revoked)
+
+
 @pytest.mark.parametrize("verb", ["revoke", "retire"])
 @pytest.mark.parametrize(("added_by", "advice"), [("register", "device rotate-key"), ("rotate", "--add-key")])
 def test_ending_the_newest_key_says_how_to_keep_the_device_working(

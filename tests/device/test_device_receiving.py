@@ -399,6 +399,7 @@ def test_a_receiver_that_trusts_no_signing_key_is_blocked_until_it_enrols_again(
         device.sync()
     [condition] = device.status().conditions
     assert "put them back" in condition.advice
+    assert "unless the keys are revoked or removed" in condition.advice
     select = "SELECT blocked FROM presence WHERE tenant = %s"
     assert plane.query(select) == [("signing_keys_replaced" if receives else None,)]
     plane.enrol(home, "sensor", adds_key=True)

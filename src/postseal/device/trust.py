@@ -165,7 +165,10 @@ class TrustedKeys:
         except keyset.KeysetUntrusted:
             self._is_replaced = True
             problem = "this device trusts none of the service's current signing keys, so it receives nothing"
-            advice = f"If servers lack the files of earlier keys, an operator can put them back. Otherwise: {NEW_CODE}"
+            advice = (
+                "If servers lack the files of earlier keys, an operator can put them back, unless the keys are revoked"
+                f" or removed. Otherwise: {NEW_CODE}"
+            )
             self._conditions.report("signing keys", "signing_keys_replaced", problem, advice)
         except keyset.KeysetRefused as refused:
             problem = f"this device ignores the service's signing keys, and may miss a revocation: {refused}"

@@ -539,6 +539,12 @@ CROSS JOIN LATERAL (
 WHERE d.tenant = %(tenant)s AND first.keyid = %(keyid)s
 ORDER BY d.project, d.destination LIMIT 20
 """
+COUNT_ABSENT: LiteralString = """
+SELECT count(*) FROM (
+    SELECT device FROM presence WHERE tenant = %(tenant)s GROUP BY device HAVING max(last_seen_at) < %(since)s
+    EXCEPT SELECT device FROM devices WHERE tenant = %(tenant)s AND retired_at IS NOT NULL
+) AS absent
+"""
 
 
 def _show_check(check: Document) -> View:
@@ -560,6 +566,14 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
     for blocker in blockers:
         message = MESSAGES[blocker.kind].format(place=blocker.place, until=_time(_ms(blocker.until)))
         check.blockers.append(RemovalBlocker(blocker.kind, blocker.place, _ms(blocker.until), message))
+    if key.device is None and key.state is KeyState.VERIFY_ONLY:  # The key signs the key set until it is removed.
+        cursor = await operator.connection.execute(COUNT_ABSENT, {"tenant": operator.tenant, "since": key.changed_at})
+        [[absent]] = await cursor.fetchall()
+        if absent:
+            operator.warnings.add(
+                f"devices not seen since this key was replaced: {absent}. Without the key, they may receive no commands"
+                " until you enrol them again: see `postseal device list --status silent`"
+            )
     return check
 
 

@@ -420,7 +420,7 @@ async def _list_keyids(connection: Connection, tenant: str) -> set[str]:
 class Keysets:
     """Signs and caches key sets. `database` is the pool of the delivery role.
 
-    Every available key that is not revoked signs the set, so a device that trusts any of them can learn the others.
+    Every available key that is not revoked or removed signs the set, so a device that trusts one can learn the others.
     """
 
     def __init__(self, database: Database, signer: SigningKeys) -> None:
