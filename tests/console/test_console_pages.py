@@ -427,6 +427,15 @@ def test_the_device_pages_show_a_reported_fault_and_lost_events(site: ConsoleSit
     assert browser.get(tenant.base + "devices/pump").find("an unknown number of events")
 
 
+def test_the_device_page_asks_for_an_invitation_only_if_the_device_is_locked_out(site: ConsoleSite, tenant: Tenant):
+    browser = site.sign_in()
+    tenant.sql("UPDATE credentials SET expires_at = now() WHERE tenant = %s AND device IS NOT NULL")
+    page = browser.get(tenant.base + "devices/pump")
+    assert (bool(page.find("recovers by itself")), bool(page.find("Invite it again"))) == (True, False)
+    tenant.sql("UPDATE keys SET state = 'revoked' WHERE tenant = %s")
+    assert browser.get(tenant.base + "devices/pump").find("Invite it again")
+
+
 def test_a_used_up_fleet_code_can_be_revoked(site: ConsoleSite, tenant: Tenant):
     """Its devices can still repeat their enrolment."""
     tenant.run("fleet_codes.create_fleet_code", fleet="fans", projects=["apollo"], max_devices=1, expires_in_s=3600)

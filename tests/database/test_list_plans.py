@@ -40,7 +40,7 @@ def find_statements() -> dict[str, str]:
         for name, text in vars(import_module(module)).items()
         if isinstance(text, str) and name.isupper() and re.search(r"ANY|unnest", text)
     }
-    for status, queries in health.QUERIES.items():
+    for status, queries in (*health.QUERIES.items(), ("locked out", health.LOCKED_OUT)):
         for number, query in enumerate(queries):
             found[health.find_among(query)] = f"FIND_AMONG {status} {number}"
             for module, name in ((health, "FIND_PAGE"), (alerts, "ABOUT_DEVICES")):

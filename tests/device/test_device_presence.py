@@ -321,6 +321,36 @@ def test_a_damaged_key_blocks_the_device_until_it_is_restored(
         assert (shown(plane).status, shown(plane).blocked_reason) == (status, reason)
 
 
+EXPIRE = "UPDATE credentials SET expires_at = now() - interval '2 days' WHERE tenant = %s"
+RETIRE_KEY = "UPDATE keys SET state = 'verify-only' WHERE tenant = %s"
+REPORT_FAULT = "UPDATE presence SET blocked = 'disk_full' WHERE tenant = %s"
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ([EXPIRE], "credential_expired"),
+        ([EXPIRE, REPORT_FAULT], "disk_full"),
+        ([RETIRE_KEY], "locked_out"),
+        ([EXPIRE, RETIRE_KEY, REPORT_FAULT], "locked_out"),
+        ([EXPIRE, "UPDATE keys SET state = 'retiring', accept_until = 'infinity' WHERE tenant = %s"], "locked_out"),
+        ([EXPIRE, "UPDATE tenants SET recovery_days = 1 WHERE tenant = %s"], "locked_out"),
+        (["UPDATE credentials SET revoked_at = now() WHERE tenant = %s"], "locked_out"),
+    ],
+)
+def test_the_reason_says_whether_a_device_recovers_by_itself(
+    plane: Plane, device: Device, changes: list[Any], reason: str
+):
+    for change in changes:
+        plane.query(change)
+    assert (shown(plane).status, shown(plane).blocked_reason) == ("blocked", reason)
+    device._store.write("UPDATE device SET credential = credential || 'x'")  # The service has cached the credential.
+    send(device, 1)
+    with suppress(DeviceError):
+        device.sync(retry_for_s=0)
+    assert plane.numbers("sensor") == ([] if reason == "locked_out" else [1])
+
+
 @pytest.mark.parametrize("fault", ["disk_full", "disk_read_only"])
 def test_an_unwritable_disk_blocks_the_device(plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, fault: str):
     if in_own_namespace(f"{__file__}::{request.node.name}"):

@@ -86,6 +86,23 @@ async def watched(
         yield watched
 
 
+async def test_a_blocked_alert_names_the_cause(watched: Watched, access: Access):
+    for name in ("full", "keyless"):
+        enrol(access, name)
+    blocked = """
+        UPDATE credentials SET expires_at = now();
+        INSERT INTO presence (tenant, device, project, blocked)
+        SELECT tenant, device, 'apollo', 'disk_full' FROM devices WHERE device <> 'sensor';
+        UPDATE keys SET state = 'verify-only' WHERE device = 'keyless'"""
+    await watched.evaluate(blocked, WAIT)
+    firing = (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    assert {each.subject: each.detail.partition(":")[0] for each in firing if each.kind == "device_blocked"} == {
+        "device/sensor": "lacks a valid credential",
+        "device/full": "is blocked",
+        "device/keyless": "has no valid key",
+    }
+
+
 async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(watched: Watched, access: Access):
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)

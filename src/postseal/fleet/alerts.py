@@ -28,7 +28,6 @@ from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued
 from postseal.delivery.queue import NEXT_ATTEMPT
 from postseal.errors import AdminError, Reason
 from postseal.fleet import health
-from postseal.fleet.health import DeviceStatus
 from postseal.fleet.rejected_events import EXPIRED_UNCLAIMED_AT
 from postseal.limits import metered, pause_if_busy
 from postseal.logs import logging_errors
@@ -267,7 +266,16 @@ RULES: Final = (
     # The delay lets devices return after a short outage of the service. ANNOUNCE adds time after a longer one.
     Rule(AlertKind.DEVICE_SILENT, [_about_devices(SILENCE, health.SILENT)], delay_s=180),
     Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", health.CLONED)]),
-    Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("is blocked", *health.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
+    Rule(
+        AlertKind.DEVICE_BLOCKED,
+        [  # If several queries find a device, OBSERVE takes the first detail in alphabetical order.
+            _about_devices("has no valid key: it needs a code from `device invite --add-key`", health.WITHOUT_KEY),
+            _about_devices("is blocked: `device show` gives the reason", health.REPORTS_BLOCKED),
+            # `health.UNRECOVERABLE` would take too long if the credentials of a whole fleet have expired.
+            _about_devices("lacks a valid credential: `device show` says if it recovers", health.WITHOUT_CREDENTIAL),
+        ],
+        delay_s=180,
+    ),
     Rule(
         AlertKind.DEVICE_FAILING,
         [_about_devices("fails a command", COMMAND_FAILS), _about_devices("holds rejected events", HOLDS_REJECTED)],

@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 
 from postseal.database.transaction import SET_PLANS
 from postseal.registry.devices import DeviceName, require_visible
+from postseal.registry.enrolment import FIND_RECOVERABLE
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     Document,
@@ -72,6 +73,15 @@ WITHOUT_CREDENTIAL: LiteralString = """
 SELECT device, NULL FROM credentials WHERE tenant = %(tenant)s AND device IS NOT NULL
 GROUP BY device HAVING NOT bool_or(revoked_at IS NULL AND expires_at > now())
 """
+# Applies the conditions of a recovery to each device without a valid credential. The key must be active.
+UNRECOVERABLE: LiteralString = """
+SELECT * FROM ({without_credential}) AS lapsed (device, project)
+WHERE (SELECT true FROM keys k, LATERAL ({recoverable}) AS recoverable
+       WHERE k.tenant = %(tenant)s AND k.device = lapsed.device AND k.state = 'active' LIMIT 1) IS NULL
+""".replace("{without_credential}", WITHOUT_CREDENTIAL).replace(
+    "{recoverable}", FIND_RECOVERABLE.replace("%(device)s", "lapsed.device").replace("%(keyid)s", "k.keyid")
+)
+LOCKED_OUT: Final = (WITHOUT_KEY, UNRECOVERABLE)
 # The first comparison spares most rows the lookup of their project.
 IS_SILENT: LiteralString = """
     last_seen_at < (SELECT now() - min(max_silence) FROM projects WHERE tenant = %(tenant)s)
@@ -189,7 +199,8 @@ class Device(Result):
     `leftProjects` are those of `projects` that the device has left. `gaps` counts missing sequences, and
     `failedCommands` counts up to 1,000 dead letters per project. The members after `reportedAtMs` are the device's own
     claims, and are null until its first report. `lostEvents` is the most events that repairs of the outbox have lost,
-    or `unknown` if a repair could not count its loss.
+    or `unknown` if a repair could not count its loss. The service itself derives two values of `blockedReason`: a
+    device with `credential_expired` recovers at its next sync, and a `locked_out` device needs a new code.
     """
 
     device: str
@@ -277,6 +288,12 @@ async def _describe(operator: Operator, scope: list[str], names: list[str]) -> l
         if device.lost_events == UNKNOWN_LOSS:
             device.lost_events = "unknown"
         device.status = next(iter(device.statuses), DeviceStatus.SILENT)
+    if blocked := [name for name, device in devices.items() if DeviceStatus.BLOCKED in device.statuses]:
+        query = " UNION ".join(map(find_among, LOCKED_OUT))
+        locked_out = {each.device for each in await operator.fetch(_Found, query, scope=scope, devices=blocked)}
+        for name in blocked:
+            reason = devices[name].blocked_reason or "credential_expired"
+            devices[name].blocked_reason = "locked_out" if name in locked_out else reason
     return list(devices.values())
 
 
