@@ -500,6 +500,17 @@ def test_a_device_past_the_recovery_limit_is_told_that_its_credential_expired(pl
     assert [each.code for each in device.status().conditions if each.subject == "sending"] == ["credential_refused"]
 
 
+def test_the_status_shows_a_refused_recovery_only_once(plane: Plane, device: Device):
+    send(device, 1)
+    expire(plane)
+    device._store.write("UPDATE device SET credential_expires_ms = 1")
+    plane.operate(set_recovery, NewRecovery(364))
+    assert [each.code for each in device.status().conditions] == ["credential_may_have_ended"]
+    with pytest.raises(NotEnrolled):
+        device.sync()
+    assert [each.code for each in device.status().conditions] == ["credential_refused"]
+
+
 def test_a_recovery_that_another_process_wins_is_no_refusal(
     plane: Plane, device: Device, home: Path, monkeypatch: pytest.MonkeyPatch
 ):

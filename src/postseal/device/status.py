@@ -244,7 +244,7 @@ def _status(
     elif failure and not any(_is_shown_by(each, failure, home) for each in conditions):
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
     if identity:
-        conditions += _derived_conditions(identity, rejected)
+        conditions += _derived_conditions(identity, rejected, is_refused=bool(refused))
         if os.path.exists(home.enrolling):  # noqa: PTH110 - an I/O error must not end the status
             text = "an enrolment did not finish, so the device may lose its access within a week"
             advice = (
@@ -293,13 +293,13 @@ def _find_backlog(home: Home, status: Status, ages_s: Mapping[str, float]) -> It
         yield Condition("backlog", "backlog", text, advice)
 
 
-def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition]:
+def _derived_conditions(identity: Identity, rejected: int, *, is_refused: bool) -> Iterator[Condition]:
     service_now_ms = (identity.contact_ms or 0) + (identity.since_contact_ms() or 0)
     remaining_s = (identity.credential_expires_ms - service_now_ms) // 1_000
-    if remaining_s <= 0:
+    if remaining_s <= 0 and not is_refused:  # A refusal has the same advice.
         text = "by this machine's clock, the credential has expired"
         yield Condition("credential", "credential_may_have_ended", text, f"Sync. If the service refuses it: {NEW_CODE}")
-    elif 0 < identity.credential_renews_ms < service_now_ms:  # A value <= 0 only asks for an early renewal.
+    elif remaining_s > 0 and 0 < identity.credential_renews_ms < service_now_ms:  # <= 0 asks for an early renewal.
         text = f"by this machine's clock, the credential expires in {_format_duration(remaining_s)}"
         yield Condition("credential", "credential_ends", text, "Sync before that, or the device may need a new code.")
     if rejected:
