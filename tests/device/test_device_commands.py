@@ -25,7 +25,7 @@ from plane import PROJECT, Opened, Plane, beat, run_program, running_plane, set_
 from outgoing import new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, Feed, Refused
 from postseal.delivery import commands as commands_module
-from postseal.delivery.commands import CommandsQuery, list_commands
+from postseal.delivery.commands import CommandsQuery, OneCommand, list_commands, show_command
 from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
@@ -281,6 +281,11 @@ def test_result_ends_with_its_retention(plane: Plane, device: Device, commands: 
     plane.query("UPDATE payloads SET expires_at = now() WHERE tenant = %s AND delivery IS NULL")
     status = commands.status(command)
     assert (status.state, status.done, status.value) == ("delivered", True, None)
+    assert status.code == "result_expired"
+    with pytest.raises(CommandFailed, match=r"is delivered: result_expired\. The device has handled it"):
+        commands.result(command)
+    shown = msgspec.to_builtins(plane.operate(show_command, OneCommand(PROJECT, command)))
+    assert commands_module._failure(shown) == "the device has answered, but its result has expired"
 
 
 def test_async_calls_share_one_client(plane: Plane, device: Device):

@@ -117,7 +117,7 @@ class CommandFailed(CommandError):
     """
 
     def __str__(self) -> str:
-        if self.state == "delivered":
+        if self.state == "delivered" or self.code == "result_expired":
             return f"{super().__str__()}. The device has handled it, but its result is not available."
         warning = ". The device has claimed it, so its handler may be running or may have run."
         return super().__str__() + (warning if self.may_have_run else "")

@@ -63,8 +63,9 @@ class Command(Result):
     `value` is the handler's return value. `code` and `text` come from the device's result. Without a result, `code` is
     the cause of the last failed attempt, `device_retired` or `result_overdue` if that ended the wait, or `device_left`
     while the command is pending for a device that has left the project. `kind` and the result disappear with their
-    payloads, after the retention. `mayHaveRun` is true once the device has claimed the command: a handler can outlast
-    its lease, and neither expiry nor cancellation stops it.
+    payloads, after the retention. `state` is then the delivery's, and `code` is `result_expired`. `mayHaveRun` is true
+    once the device has claimed the command: a handler can outlast its lease, and neither expiry nor cancellation stops
+    it.
     """
 
     command: str
@@ -87,6 +88,7 @@ class _Row(Command):
     result: bytes | None = None
     is_replaced: bool = False
     is_result_overdue: bool = False
+    is_result_expired: bool = False
     is_ended_by_retirement: bool = False
     has_device_left: bool = False
 
@@ -124,6 +126,7 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.stream, v.seque
        ) IS TRUE AS is_replaced,
        abs(extract(epoch FROM statement_timestamp() - s.settled_at))
            > CASE s.state WHEN 'delivered' THEN 3 * 86400 ELSE 10 END IS TRUE AS is_result_overdue,
+       c.answered_at IS NOT NULL AND c.result IS NULL AS is_result_expired,
        (r.retired_at IS NOT NULL AND s.state = 'delivered' OR r.retired_at <= s.settled_at AND s.state = 'cancelled')
            IS TRUE AS is_ended_by_retirement,
        (d.project = ANY (r.left_projects)) IS TRUE AS has_device_left
@@ -170,6 +173,8 @@ def _describe(row: _Row) -> Command:
         command.done, command.code = True, "device_retired"
     if row.has_device_left and row.state == "pending" and not command.done:
         command.code = "device_left"
+    if row.is_result_expired:
+        command.code = "result_expired"
     if row.result is not None:
         with suppress(ValueError):  # A device can use a result's idempotency key for an event of another kind.
             result = msgspec.json.decode(row.result, type=_ResultEvent).data
@@ -265,6 +270,8 @@ class SentCommand(Result):
 def _failure(command: Document) -> str | None:
     if command.get("state", "succeeded") == "succeeded":  # Only --wait reads the state.
         return None
+    if command["code"] == "result_expired":
+        return "the device has answered, but its result has expired"
     if command["done"] and command["mayHaveRun"] and command["answeredAtMs"] is None:
         return f"the command is {command['state']} without a result. {deliveries.MAY_HAVE_RUN}"
     if command["done"]:
