@@ -4,6 +4,8 @@ import asyncio
 import gzip
 import json
 import os
+import re
+import signal
 import subprocess
 import sys
 import threading
@@ -24,13 +26,13 @@ from werkzeug.serving import make_server
 from fleet import Device, as_owner, enrol, payload_of, signed, stored
 from postseal.database.access import Access
 from postseal.errors import Receipt, StorageError
-from postseal.recovery import archive, cells
+from postseal.recovery import archive, backup, cells
 from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.move import Move
 from postseal.recovery.verify import verify
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from until import until
+from until import WAIT_LIMIT_S, until
 
 pytestmark = pytest.mark.anyio
 
@@ -53,9 +55,9 @@ class History:
     sent: list[bytes]
     url: str = ""
 
-    def open(self) -> archive.Storage:
+    async def open(self) -> archive.Storage:
         """Open the bucket if there is one, or else the folder."""
-        return archive.open_storage(self.url or str(self.folder))
+        return await archive.open_storage(self.url or str(self.folder))
 
     def execute(self, statements: str) -> None:
         """Change the database as its owner."""
@@ -71,12 +73,12 @@ class History:
 
     async def archive(self, days: int = 8) -> archive.Archived:
         """Archive all tenants."""
-        return await archive.archive(self.access, self.open(), timedelta(days=days), "os:ada")
+        return await archive.archive(self.access, await self.open(), timedelta(days=days), "os:ada")
 
     async def violations(self) -> str:
         """Verify the database and the files."""
         report = await verify(self.access.owner)
-        await archive.verify_parts(self.access.owner, self.open(), report)
+        await archive.verify_parts(self.access.owner, await self.open(), report)
         return "\n".join(map(str, report.violations))
 
 
@@ -398,7 +400,7 @@ async def test_verify_reads_a_bucket_and_its_local_copy(history: History, s3: S3
     for key in ("acme/forged/audit_events.copy.gz", "acme-of-another-cell/part/manifest.json"):
         s3.objects.put(key, b"")
     report = await verify(history.access.owner)
-    await archive.verify_parts(history.access.owner, history.open(), report)
+    await archive.verify_parts(history.access.owner, await history.open(), report)
     assert (report.holds, report.unrecorded_parts) == (True, ["acme/forged"])
     s3.objects.put(keys[0], b"other")
     assert f"{s3.url}/{keys[0]} was edited or damaged" in await history.violations()
@@ -427,28 +429,84 @@ async def test_rows_stay_until_the_bucket_returns_every_file(history: History, s
     assert contents(history.access) == before
 
 
-def test_an_object_is_never_replaced(s3: S3) -> None:
+async def test_an_object_is_never_replaced(s3: S3) -> None:
     s3.objects.put("acme/part/file", b"first")
-    with pytest.raises(StorageError, match="differs"), archive.open_storage(s3.url).create("acme", "part") as folder:
-        (folder / "file").write_bytes(b"second")
+    with pytest.raises(StorageError, match="differs"):
+        async with (await archive.open_storage(s3.url)).create("acme", "part") as folder:
+            (folder / "file").write_bytes(b"second")
     assert s3.objects.get("acme/part/file").bytes() == b"first"
 
 
-def test_a_wrong_location_is_refused_without_its_secrets(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(location: str, problem: str) -> None:
+async def test_a_wrong_location_is_refused_without_its_secrets(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(location: str, problem: str) -> None:
         with pytest.raises(StorageError, match=problem) as raised:
-            archive.open_storage(location)
+            await archive.open_storage(location)
         assert "hunter2" not in str(raised.value)
 
     for location in ("", "s3://", "s3://id:hunter2@bucket", "s3://bucket/../other", "https://host/?key=hunter2"):
-        refuse(location, "is invalid")
-    refuse("s3://missing", "NoSuchBucket")
+        await refuse(location, "is invalid")
+    await refuse("s3://missing", "NoSuchBucket")
     monkeypatch.setattr(archive, "MAX_RETRIES", 0)
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1/hunter2")
-    refuse(s3.url, "no usable response")
+    await refuse(s3.url, "no usable response")
     for name, value in (("AWS_ENDPOINT_URL", "hunter2:9000"), ("AWS_SESSION_TOKEN", "hunter2\n")):
         with monkeypatch.context() as patched:
             patched.setenv(name, value)
-            refuse(s3.url, f"^{name}")
+            await refuse(s3.url, f"^{name}")
     monkeypatch.setitem(sys.modules, "obstore.store", None)
-    refuse(s3.url, "pip install")
+    await refuse(s3.url, "pip install")
+
+
+@pytest.mark.parametrize(
+    ("command", "hanging", "number"),
+    [
+        ("archive --older-than-days 8 --to", "PUT .*copy.gz", signal.SIGTERM),
+        ("verify --archive", "GET .*copy.gz", signal.SIGTERM),
+        ("verify --archive", "GET .*list-type", signal.SIGINT),
+    ],
+)
+async def test_a_signal_ends_a_command_whose_request_hangs(
+    history: History, s3: S3, command: str, hanging: str, number: int
+) -> None:
+    """Regression: the command waited for the request, and uploaded more files without the tenant's lock."""
+    arrived, ended, later = threading.Event(), threading.Event(), list[str]()
+
+    def hang(request: Request) -> None:
+        if arrived.is_set():
+            later.append(request.url)
+        elif re.match(hanging, f"{request.method} {request.url}"):
+            arrived.set()
+            ended.wait()
+
+    history.url = s3.url
+    history.execute(SWEEP)
+    if command.startswith("verify"):
+        await history.archive()
+    s3.fault = hang
+    words = [*command.split(), s3.url, "--database-url", history.access.owner]
+    with subprocess.Popen([Path(sys.executable).with_name("postseal"), *words]) as process:
+        try:
+            until(arrived.is_set)
+            process.send_signal(number)
+            assert process.wait(WAIT_LIMIT_S) == 128 + number
+        finally:
+            process.kill()
+            ended.set()
+    assert not later
+
+
+async def test_a_cancelled_run_publishes_no_part(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, write_manifest, written = asyncio.get_running_loop(), backup.write_manifest, threading.Event()
+
+    def cancel_and_write(folder: Path, manifest: backup.Manifest) -> None:
+        loop.call_soon_threadsafe(run.cancel)
+        write_manifest(folder, manifest)
+        written.set()
+
+    monkeypatch.setattr(backup, "write_manifest", cancel_and_write)
+    history.execute(SWEEP)
+    run = asyncio.create_task(history.archive())
+    with pytest.raises(asyncio.CancelledError):
+        await run
+    assert written.is_set()
+    assert not list((history.folder / "acme").iterdir())

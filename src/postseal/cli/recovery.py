@@ -154,7 +154,7 @@ def archive_events(
     """Move the identities and audit events of old envelopes to files while the service runs."""
     from postseal.recovery.archive import archive, open_storage
 
-    storage, age = open_storage(to), timedelta(days=older_than_days)
+    storage, age = run_until_signal(open_storage(to)), timedelta(days=older_than_days)
     with explaining_interruption(partial(say, OUTCOME_UNKNOWN)), session.access(as_owner=True) as access:
         archived = run_until_signal(archive(access, storage, age, session.account, only=tenant))
     session.print(record(archived))
@@ -179,7 +179,7 @@ def verify_database(
     from postseal.recovery.invariants import Invariant
     from postseal.recovery.verify import verify
 
-    storage = None if archive is None else open_storage(archive)
+    storage = None if archive is None else run_until_signal(open_storage(archive))
     with session.access(as_owner=True) as access, _progress_bar() as progress:
         report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress))
         if storage and report.rows:  # `verify` counts no rows if it cannot use the schema.

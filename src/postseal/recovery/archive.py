@@ -16,10 +16,11 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Generator, Iterable
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import AsyncGenerator, Collection, Generator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -27,6 +28,7 @@ from typing import Any, LiteralString, TypeAlias
 
 from psycopg.errors import DataError, DeadlockDetected, LockNotAvailable
 
+from postseal.consumer.transport import run_in_thread
 from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.migrate import migrations
@@ -49,6 +51,7 @@ from postseal.recovery.verify import (
 )
 from postseal.recovery.watchdog import watched
 from postseal.registry.operation import record_event
+from postseal.tasks import start_shared
 
 PART_ROWS = 100_000
 PAGE_FINGERPRINTS = 40
@@ -68,8 +71,8 @@ class Folder:
             raise StorageError(f"There is no folder {root}. Create it, or mount its disk.")
         self._root = root
 
-    @contextmanager
-    def create(self, tenant: str, part: str) -> Generator[Path]:
+    @asynccontextmanager
+    async def create(self, tenant: str, part: str) -> AsyncGenerator[Path]:
         """Yield a folder for a part's synced files, then publish the part. The caller holds the tenant's lock."""
         folder = self._root / tenant
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -78,21 +81,25 @@ class Folder:
         with backup.unfinished_folder(folder / part) as unfinished:
             yield unfinished
             unfinished.rename(folder / part)
-        sync_folder(folder)
-        sync_folder(self._root)
+        await asyncio.to_thread(sync_folder, folder)
+        await asyncio.to_thread(sync_folder, self._root)
 
-    @contextmanager
-    def open(self, tenant: str, part: str, _files: Iterable[str]) -> Generator[Path]:
+    @asynccontextmanager
+    async def open(self, tenant: str, part: str, _files: Collection[str]) -> AsyncGenerator[Path]:
         """Yield a part's folder, which may be missing."""
         yield self._root / tenant / part
 
-    def list_names(self, tenant: str) -> set[str]:
+    async def list_names(self, tenant: str) -> set[str]:
         """Return the names of the tenant's parts, and of anything else beside them."""
         return {each.name for each in (self._root / tenant).glob("*")}
 
 
 class Bucket:
-    """Parts in S3, which the AWS_* variables configure. All methods block, and raise StorageError if S3 fails."""
+    """Parts in S3, which the AWS_* variables configure. All methods raise StorageError if S3 fails.
+
+    Each request gets its own daemon thread, so a cancelled command starts no further request and exits at once.
+    The library's async methods are no alternative, because they can abort the interpreter at its exit.
+    """
 
     def __init__(self, bucket: str, prefix: str) -> None:
         try:
@@ -111,41 +118,49 @@ class Bucket:
                 client_options={"timeout": REQUEST_TIMEOUT, "allow_http": os.environ.get("AWS_ALLOW_HTTP") == "true"},
                 retry_config={"max_retries": MAX_RETRIES},
             )
-            # Otherwise a wrong bucket would look like lost parts.
-            next(self._store.list(chunk_size=1), None)  # pyright: ignore[reportUnknownMemberType]
 
-    @contextmanager
-    def create(self, tenant: str, part: str) -> Generator[Path]:
+    async def check(self) -> None:
+        """Require that the bucket can be listed. Otherwise a wrong bucket would look like lost parts."""
+        with self._hiding_secrets("list"):
+            await run_in_thread(lambda: next(self._store.list(chunk_size=1), None))  # pyright: ignore[reportUnknownMemberType]
+
+    @asynccontextmanager
+    async def create(self, tenant: str, part: str) -> AsyncGenerator[Path]:
         """Yield a folder for a part's files, then upload each and read it back. Never replaces an object."""
         from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415
 
         with TemporaryDirectory(prefix="postseal-") as folder:
             yield Path(folder)
-            for file in sorted(Path(folder).iterdir(), key=lambda file: file.name == backup.MANIFEST):
+            for file in sorted(backup.list_files(Path(folder)).values(), key=lambda file: file.name == backup.MANIFEST):
                 key, content = f"{tenant}/{part}/{file.name}", file.read_bytes()
                 # If a response was lost, the retry finds its own object. The comparison below tells if it is ours.
                 with self._hiding_secrets("write to"), suppress(AlreadyExistsError):
-                    self._store.put(key, content, mode="create", use_multipart=False)
-                if self._download(key) != content:
+                    await run_in_thread(partial(self._store.put, key, content, mode="create", use_multipart=False))
+                if await run_in_thread(partial(self._download, key)) != content:
                     raise StorageError(f"{self._url}/{key} differs from its upload. Check the bucket, then repeat.")
 
-    @contextmanager
-    def open(self, tenant: str, part: str, files: Iterable[str]) -> Generator[Path]:
+    @asynccontextmanager
+    async def open(self, tenant: str, part: str, files: Collection[str]) -> AsyncGenerator[Path]:
         """Yield a temporary copy of the part's `files` that exist. An ArchiveError names the URL, not the copy."""
+        url = f"{self._url}/{tenant}/{part}"
         with TemporaryDirectory(prefix="postseal-") as folder:
             for name in files:
-                if (content := self._download(f"{tenant}/{part}/{name}")) is not None:
-                    Path(folder, name).write_bytes(content)
+                if (content := await run_in_thread(partial(self._download, f"{tenant}/{part}/{name}"))) is not None:
+                    Path(folder, name).write_bytes(content)  # noqa: ASYNC240 - a thread could outlive the folder
             try:
                 yield Path(folder)
             except ArchiveError as error:
-                raise ArchiveError(str(error).replace(folder, f"{self._url}/{tenant}/{part}")) from None
+                raise ArchiveError(str(error).replace(folder, url)) from None
 
-    def list_names(self, tenant: str) -> set[str]:
+    async def list_names(self, tenant: str) -> set[str]:
         """Return the names of the tenant's parts, and of anything else beside them."""
+        return {name.partition("/")[0] for name in await self._list(f"{tenant}/")}
+
+    async def _list(self, folder: str) -> set[str]:
+        """Return the keys below a folder, relative to it. Omits the object that some tools create for the folder."""
         with self._hiding_secrets("list"):
-            pages = self._store.list(f"{tenant}/")  # pyright: ignore[reportUnknownMemberType]
-            return {each["path"].split("/")[1] for page in pages for each in page}
+            pages = self._store.list(folder)  # pyright: ignore[reportUnknownMemberType]
+            return await run_in_thread(lambda: {each["path"][len(folder) :] for page in pages for each in page} - {""})
 
     def _download(self, key: str) -> bytes | None:
         """Return an object, or None if it is missing. An oversized object is cut off, so that its checksum fails."""
@@ -186,16 +201,18 @@ def _check_environment() -> None:
 Storage: TypeAlias = Folder | Bucket
 
 
-def open_storage(location: str) -> Storage:
+async def open_storage(location: str) -> Storage:
     """Open an existing folder or `s3://BUCKET/PREFIX`. Raises StorageError, which never quotes an invalid URL."""
     if url := S3_URL.fullmatch(location):
-        return Bucket(url["bucket"], url["prefix"])
+        bucket = Bucket(url["bucket"], url["prefix"])
+        await bucket.check()
+        return bucket
     if not location or ":/" in location:
         raise StorageError(
             "The archive's location is invalid. Name a folder or s3://BUCKET/PREFIX, without credentials. "
             "A prefix has letters, digits and . _ = - /"
         )
-    return Folder(Path(location).expanduser().absolute())
+    return Folder(Path(location).expanduser().absolute())  # noqa: ASYNC240 - no other task runs yet
 
 
 @dataclass(slots=True)
@@ -404,18 +421,22 @@ async def _remove_to_files(cell: Cell, storage: Storage, chosen: dict[str, Any])
     """Delete the chosen rows and write them to a new, durable part. Returns its name and manifest."""
     [[now, server]] = await cell.query("SELECT now(), current_setting('server_version')")
     part, rows = f"{now:%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}", dict[str, int]()
-    with ExitStack() as storing:
-        unfinished = storing.enter_context(storage.create(cell.tenant, part))
-        for table, delete in REMOVE.items():
-            cursor, statement = cell.connection.cursor(), f"COPY ({delete} RETURNING *) TO STDOUT (HEADER)"
-            with backup.write_rows(unfinished, table, storing) as write:
-                async with cursor.copy(statement, chosen | {"tenant": cell.tenant}) as copy:
-                    async for row in copy:
-                        write(row)
-            rows[table] = cursor.rowcount
-        manifest = backup.build_manifest(unfinished, migrations()[-1].version, server, now, rows, sequences={})
-        storing.callback(backup.write_manifest, unfinished, manifest)
-        await asyncio.to_thread(storing.pop_all().close)  # Syncing and uploading must not stop the heartbeats.
+    async with storage.create(cell.tenant, part) as unfinished:
+        with ExitStack() as files:
+            for table, delete in REMOVE.items():
+                cursor, statement = cell.connection.cursor(), f"COPY ({delete} RETURNING *) TO STDOUT (HEADER)"
+                with backup.write_rows(unfinished, table, files) as write:
+                    async with cursor.copy(statement, chosen | {"tenant": cell.tenant}) as copy:
+                        async for row in copy:
+                            write(row)
+                rows[table] = cursor.rowcount
+            manifest = backup.build_manifest(unfinished, migrations()[-1].version, server, now, rows, sequences={})
+            files.callback(backup.write_manifest, unfinished, manifest)
+            syncing = start_shared(asyncio.to_thread(files.pop_all().close))  # Syncing must not stop the heartbeats.
+        try:
+            await asyncio.shield(syncing)
+        finally:
+            await asyncio.wait([syncing])  # A cancelled run removes the folder, so the thread must end first.
     return part, manifest
 
 
@@ -431,7 +452,7 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
         for done, (tenant, part, sha256) in enumerate(await cursor.fetchall()):
             progress("archive parts", done, cursor.rowcount)
             try:
-                with storage.open(tenant, part, files) as folder:
+                async with storage.open(tenant, part, files) as folder:
                     await _verify_part(connection, folder, sha256)
             except ArchiveError as error:
                 report.add(Violation(Invariant.ARCHIVE_BROKEN, tenant, detail=str(error)))
@@ -442,7 +463,7 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
         active = "SELECT tenant FROM postseal.tenants EXCEPT SELECT tenant FROM postseal.fences ORDER BY 1"
         for (tenant,) in await (await connection.execute(active)).fetchall():
             try:
-                stored = storage.list_names(tenant)
+                stored = await storage.list_names(tenant)
             except OSError:  # The loop above has reported each recorded part that cannot be read.
                 continue
             cursor = await connection.execute("SELECT part FROM postseal.archive_parts WHERE tenant = %s", [tenant])
