@@ -457,6 +457,16 @@ async def test_a_wrong_location_is_refused_without_its_secrets(s3: S3, monkeypat
     await refuse(s3.url, "pip install")
 
 
+@pytest.mark.parametrize("name", ["audit_events.2.copy.gz", "more/manifest.json"])
+async def test_verify_reports_an_extra_object_in_a_recorded_part(history: History, s3: S3, name: str) -> None:
+    history.url = s3.url
+    history.execute(SWEEP)
+    await history.archive()
+    [part] = {Path(each["path"]).parent for each in s3.objects.list().collect()}
+    s3.objects.put(f"{part}/{name}", b"")
+    assert f"{s3.url}/{part} was edited: its manifest does not list {name}." in await history.violations()
+
+
 @pytest.mark.parametrize(
     ("command", "hanging", "number"),
     [

@@ -143,6 +143,8 @@ class Bucket:
     async def open(self, tenant: str, part: str, files: Collection[str]) -> AsyncGenerator[Path]:
         """Yield a temporary copy of the part's `files` that exist. An ArchiveError names the URL, not the copy."""
         url = f"{self._url}/{tenant}/{part}"
+        if unknown := (await self._list(f"{tenant}/{part}/")).difference(files):
+            raise ArchiveError(f"{url} was edited: its manifest does not list {min(unknown)}. Remove that file.")
         with TemporaryDirectory(prefix="postseal-") as folder:
             for name in files:
                 if (content := await run_in_thread(partial(self._download, f"{tenant}/{part}/{name}"))) is not None:
