@@ -467,6 +467,17 @@ async def test_verify_reports_an_extra_object_in_a_recorded_part(history: Histor
     assert f"{s3.url}/{part} was edited: its manifest does not list {name}." in await history.violations()
 
 
+@pytest.mark.parametrize(("status", "body"), [(503, "<Error><Code>SlowDown</Code></Error>"), (429, "hunter2")])
+async def test_a_busy_bucket_is_not_blamed_on_the_settings(
+    history: History, s3: S3, monkeypatch: pytest.MonkeyPatch, status: int, body: str
+) -> None:
+    monkeypatch.setattr(archive, "MAX_RETRIES", 1)
+    history.url, s3.fault = s3.url, lambda request: Response(body, status) if request.method == "PUT" else None
+    history.execute(SWEEP)
+    with pytest.raises(StorageError, match=rf"HTTP {status}\. .* Repeat the command later\.$"):
+        await history.archive()
+
+
 @pytest.mark.parametrize(
     ("command", "hanging", "number"),
     [

@@ -181,7 +181,9 @@ class Bucket:
         try:
             yield
         except Exception as error:  # noqa: BLE001 - the library also raises built-in exceptions
-            if code := re.search(r"<Code>([A-Za-z]{1,40})</Code>", str(error)):
+            if status := re.search(r"status code: (429|50[0234])", str(error)):
+                problem = f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
+            elif code := re.search(r"<Code>([A-Za-z]{1,40})</Code>", str(error)):
                 problem = f"{code[1]}. Check the bucket, its permissions, the credentials and AWS_REGION."
             else:
                 problem = (
