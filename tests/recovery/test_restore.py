@@ -5,6 +5,7 @@ import gzip
 import hashlib
 import os
 import shutil
+import signal
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
@@ -22,7 +23,7 @@ from databases import empty_database
 from fleet import as_owner, enrol
 from outgoing import insert_intent, new_destination
 from postseal.database.access import Access
-from postseal.database.migrate import RESTORE_MARKER, Migration, migrations
+from postseal.database.migrate import FIND_RESTORE_MARKER, RESTORE_MARKER, Migration, migrations
 from postseal.database.pool import Part
 from postseal.errors import ArchiveError
 from postseal.recovery import backup as module
@@ -506,3 +507,13 @@ def test_a_new_table_is_backed_up_restored_and_verified(
         "numbers_behind: the next value of added_id_seq is 2, but 2 is in use",
         "reference_broken: unknown: added refers to an unknown tenant",
     ]
+
+
+def test_a_signal_during_the_check_of_the_files_leaves_the_database_untouched(taken: Path, target: Access):
+    """Regression: the restore hashed every file and marked the database before it exited."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("postseal.process._signals.pending", signal.SIGTERM)
+        with pytest.raises(SystemExit, match="143"):
+            restore(target, taken, "os:ada")
+    with psycopg.connect(target.owner) as connection:
+        assert not connection.execute(FIND_RESTORE_MARKER).rowcount

@@ -135,8 +135,12 @@ def list_files(archive: Path) -> dict[str, Path]:
 
 def hash_file(path: Path) -> StoredFile:
     """Return a file's size and SHA-256."""
+    sha256 = hashlib.sha256()
     with path.open("rb") as file:
-        return StoredFile(os.fstat(file.fileno()).st_size, hashlib.file_digest(file, "sha256").hexdigest())
+        while chunk := file.read(CHUNK_BYTES):
+            exit_if_signalled()
+            sha256.update(chunk)
+        return StoredFile(file.tell(), sha256.hexdigest())
 
 
 def build_manifest(
