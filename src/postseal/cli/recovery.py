@@ -30,7 +30,7 @@ from postseal.cli.output import (
     text,
 )
 from postseal.cli.program import parse_folder
-from postseal.database.access import Access, PasswordRefused, connect_at_startup
+from postseal.database.access import Access, PasswordRefused, connect_at_startup, limiting_wait
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, reset_role_settings, restore_grants
 from postseal.database.pool import Part
@@ -373,7 +373,11 @@ def migrate(
 
 
 def _print_plan(session: Session) -> None:
-    with session.access(as_owner=True) as access, connect_at_startup(access.owner) as connection:
+    with (
+        session.access(as_owner=True) as access,
+        connect_at_startup(access.owner) as connection,
+        limiting_wait(connection),
+    ):
         migrations = pending(connection)
         grants = 0 if migrations else restore_grants(connection, access.prefix, is_dry_run=True)
     if session.as_json:

@@ -3,6 +3,7 @@
 import asyncio
 import math
 import os
+import socket
 import stat
 import threading
 import time
@@ -37,9 +38,10 @@ from postseal.database.session import (
     require_login,
     require_target,
 )
-from postseal.database.transaction import Connection, within_deadline
+from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, within_deadline
 from postseal.errors import StartupError, Unavailable, WritesRefused
 from postseal.logs import logging_errors
+from postseal.process import exit_if_signalled
 from postseal.settings import Settings
 
 COMMITTING_PARTS = (Part.ADMIN, Part.INGEST, Part.DELIVERY)
@@ -49,6 +51,7 @@ CHECK_DEADLINE_S = 5.0
 """A frozen primary keeps its connections open. After this time the reaper reconnects, and so finds any new primary."""
 FROZEN_AFTER_S = 10.0
 STOP_WAIT_S = 0.2
+SIGNAL_POLL_S = 0.1
 MAX_LOCKS_PER_LOGIN = 10_000
 """About a third of the embedded database's lock table."""
 GATE_VALID_S = 2.0
@@ -87,7 +90,7 @@ class Access:
         if f"{self.prefix}_{Part.INGEST}" not in read_passwords(self.passfile):
             raise StartupError(f"{self.passfile} has no passwords of the service's roles: run `postseal migrate`")
         for part in COMMITTING_PARTS:
-            with connect_at_startup(self.of(part)) as connection:
+            with connect_at_startup(self.of(part)) as connection, limiting_wait(connection):
                 if part is Part.ADMIN:
                     require_schema_owner(connection, self.prefix)
                     require_current_schema(connection)
@@ -206,14 +209,46 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
             with ThreadPoolExecutor(1) as thread:
                 located = thread.submit(lambda: asyncio.run(Session.locate(conninfo))).result()
             connection = stack.enter_context(psycopg.connect(located, autocommit=True))
-            [row] = connection.execute(SET_UP)
-            require_target(conninfo, connection.info, set_up := SetUp.of(row))
-            require_login(conninfo, set_up.login)
-            connection.execute("BEGIN").execute("ROLLBACK")  # A pooler in statement mode refuses this.
+            with limiting_wait(connection):
+                [row] = connection.execute(SET_UP)
+                require_target(conninfo, connection.info, set_up := SetUp.of(row))
+                require_login(conninfo, set_up.login)
+                connection.execute("BEGIN").execute("ROLLBACK")  # A pooler in statement mode refuses this.
         except psycopg.OperationalError as error:
+            exit_if_signalled()
             failure = PasswordRefused if is_password_refused(conninfo, error) else StartupError
             raise failure(f"cannot reach the database: {explain_connect_error(conninfo, error)}") from None
         yield connection
+
+
+@contextmanager
+def limiting_wait(connection: psycopg.Connection) -> Generator[None]:
+    """End a block of short queries on a deferred signal, or with StartupError after DATABASE_DEADLINE_S."""
+    deadline_s, stop, cut = time.monotonic() + DATABASE_DEADLINE_S, threading.Event(), threading.Event()
+    duplicate = socket.socket(fileno=os.dup(connection.fileno()))  # libpq closes the original after a failure.
+
+    def watch() -> None:
+        with duplicate, suppress(OSError):
+            with suppress(SystemExit):  # After a signal, the caller's thread does the exit.
+                while time.monotonic() < deadline_s:
+                    if stop.wait(SIGNAL_POLL_S):
+                        return
+                    exit_if_signalled()
+            cut.set()
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+    thread = threading.Thread(target=watch, name="startup-deadline", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+        if cut.is_set():
+            exit_if_signalled()
+            raise StartupError(
+                f"the database did not answer within {DATABASE_DEADLINE_S:g} s: check pg_locks and the network"
+            )
 
 
 # Every role can see these columns for the sessions of all other roles.

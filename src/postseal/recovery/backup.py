@@ -34,7 +34,7 @@ from msgspec import Meta, Raw, Struct
 from psycopg import errors, sql
 from psycopg.abc import Buffer
 
-from postseal.database.access import Access, connect_at_startup
+from postseal.database.access import Access, connect_at_startup, limiting_wait
 from postseal.database.embedded import try_lock
 from postseal.database.migrate import (
     FIND_RESTORE_MARKER,
@@ -443,7 +443,7 @@ def check_files(archive: Path, manifest: Manifest) -> None:
 
 def require_unused(access: Access) -> None:
     """Raise ArchiveError if the database has tenants, platform audit events or sessions of the service's roles."""
-    with connect_at_startup(access.owner) as connection:
+    with connect_at_startup(access.owner) as connection, limiting_wait(connection):
         if schema_version(connection) and connection.execute(IN_USE).fetchone() == (True,):
             raise ArchiveError(NOT_EMPTY.format(connection.info.dbname))
         _require_no_service(access, connection.execute(CONNECTED_ROLES).fetchall())

@@ -18,13 +18,13 @@ from psycopg import sql
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
-from postseal.database.access import Access, connect_at_startup
+from postseal.database.access import Access, connect_at_startup, limiting_wait
 from postseal.database.migrate import check_durability, find_failover_risk, require_current_schema
 from postseal.database.pool import connect
 from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, SEARCH_PATH, CommitWitness, Connection
 from postseal.errors import AdminError, Reason
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
-from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
+from postseal.recovery.watchdog import reporting_slow_commit, watched
 
 CELL_BITS = 40
 LOCK_WAIT_MS = 4_000
@@ -94,7 +94,7 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
 
     The server ends the session if the event loop is blocked for IDLE_IN_TRANSACTION_TIMEOUT.
     """
-    with connect_at_startup(access.owner) as checked, watching(checked, access.owner):
+    with connect_at_startup(access.owner) as checked, limiting_wait(checked):
         require_current_schema(checked)
         check_durability(checked)
     async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
