@@ -192,3 +192,21 @@ freed = asyncio.Event()
 asyncio.run(main())
 """
     assert run_program(program) == (0, [])
+
+
+def test_an_exit_with_a_message_is_not_an_interruption() -> None:
+    program = """
+import contextlib
+with contextlib.suppress(SystemExit), explaining_interruption(lambda: print("unknown")):
+    raise SystemExit("cannot start")
+"""
+    assert run_program(program) == (0, [])
+
+
+def test_a_failed_explanation_keeps_the_exit_code() -> None:
+    """After a hangup, the terminal refuses the explanation."""
+    program = """
+with explaining_interruption(lambda: os.write(-1, b"unknown")), defer_signals():
+    send_signal(signal.SIGHUP)
+"""
+    assert run_program(program) == (129, [])

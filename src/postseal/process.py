@@ -13,8 +13,8 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, TypeVar
 
@@ -36,7 +36,7 @@ FULL_COLLECTION_SHARE = 0.001  # The fraction of time spent on full collections,
 class _Signals:
     received: bool = False
     pending: int | None = None
-    explain: Callable[[], None] | None = None
+    explanations: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
 
     def note(self, number: int, _frame: FrameType | None) -> None:
         if not self.received:
@@ -46,8 +46,8 @@ class _Signals:
 
     def exit_now(self, number: int) -> None:
         try:
-            if self.explain:
-                self.explain()
+            while self.explanations:  # If an explanation blocks, the next signal skips it.
+                self.explanations.pop()()
         finally:
             os._exit(128 + number)
 
@@ -67,13 +67,40 @@ def defer_signals() -> Generator[None]:
 
     The exit code is 128 plus the signal number. A second signal exits immediately.
     """
-    previous = {number: signal.signal(number, _signals.note) for number in list_stop_signals()}
+    with _replacing_handlers(list_stop_signals(), _signals.note):
+        yield
+    exit_if_signalled()
+
+
+@contextmanager
+def exiting_on_signal() -> Generator[None]:
+    """Raise SystemExit on a signal, in a block that needs no cleanup and may block the event loop. Main thread only."""
+    wakeup = signal.set_wakeup_fd(-1)  # The event loop would also act on the signal, and cancel the caller's cleanup.
+    try:
+        with _replacing_handlers(list_stop_signals(), lambda number, _frame: sys.exit(128 + number)):
+            yield
+    finally:
+        signal.set_wakeup_fd(wakeup)
+
+
+@contextmanager
+def _replacing_handlers(numbers: list[int], on_signal: Callable[[int, FrameType | None], None]) -> Generator[None]:
+    previous = {number: signal.signal(number, on_signal) for number in numbers}
     try:
         yield
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)
-    exit_if_signalled()
+
+
+@contextmanager
+def explaining_forced_exit(explain: Callable[[], None]) -> Generator[None]:
+    """Call `explain` if a signal ends the process in the block without cleanup."""
+    _signals.explanations.append(explain)
+    try:
+        yield
+    finally:
+        _signals.explanations.remove(explain)
 
 
 @contextmanager
@@ -82,20 +109,15 @@ def explaining_interruption(explain: Callable[[], None]) -> Generator[None]:
 
     Enter this block before `defer_signals`, whose end can also exit. Main thread only.
     """
-    _signals.explain = explain
     fatal = [number for number in list_stop_signals() if signal.getsignal(number) == signal.SIG_DFL]
-    for number in fatal:
-        signal.signal(number, lambda number, _frame: _signals.exit_now(number))
-    try:
-        yield
-    except (KeyboardInterrupt, SystemExit) as error:
-        if error.args != (1,):  # A failure has its own message.
-            explain()
-        raise
-    finally:
-        for number in fatal:
-            signal.signal(number, signal.SIG_DFL)
-        _signals.explain = None
+    with explaining_forced_exit(explain), _replacing_handlers(fatal, lambda number, _frame: _signals.exit_now(number)):
+        try:
+            yield
+        except (KeyboardInterrupt, SystemExit) as error:
+            if isinstance(error, KeyboardInterrupt) or error.code in [128 + number for number in list_stop_signals()]:
+                with suppress(OSError):  # The terminal or the pipe may be closed.
+                    explain()
+            raise
 
 
 def exit_if_signalled() -> None:

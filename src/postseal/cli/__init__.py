@@ -1,6 +1,6 @@
 """The command line. Device commands need only the base install; the others need the `server` extra.
 
-Exit codes: 0 success, 1 failure, 2 wrong usage, 3 restored with violations, 130 interrupted, 143 terminated.
+Exit codes: 0 success, 1 failure, 2 wrong usage, 3 restored with violations, 128 plus the number of a stop signal.
 """
 
 import gc
@@ -9,7 +9,7 @@ import re
 import signal
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from itertools import takewhile
 from typing import Any, TextIO
@@ -137,7 +137,18 @@ def _program(words: list[str]) -> None:
         if named in ([], ["device"]):
             import_module("postseal.cli.own_device").run(["--help"])
         sys.exit(f"postseal: {' '.join(named)} needs the server extra: run `pip install '.[server]'` in the repository")
-    run()
+    try:
+        run()
+    except SystemExit as error:
+        if error.code:
+            discard_stdout()
+        raise
+
+
+def discard_stdout() -> None:
+    """Keep the flush at exit from failing or blocking again."""
+    with suppress(OSError, AttributeError):  # The stream has no descriptor, or is None.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 import os
 import pwd
 from collections.abc import Awaitable, Callable, Generator, Iterable
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from inspect import Signature, signature
 from pathlib import Path
@@ -13,10 +13,11 @@ import structlog
 from typer import Argument, BadParameter, Option, Typer
 
 from postseal import logs
-from postseal.cli.output import Record, one_line_errors, print_json, print_record
+from postseal.cli.output import Record, one_line_errors, print_json, print_record, say
 from postseal.database.access import Access, open_access
+from postseal.database.embedded import home_of
 from postseal.database.pool import Database, Part
-from postseal.process import defer_signals, run_until_signal
+from postseal.process import defer_signals, explaining_forced_exit, run_until_signal
 from postseal.settings import Settings, load_settings
 
 T = TypeVar("T")
@@ -46,8 +47,13 @@ class Session:
 
         Few commands pass `migrates`, because a migration cannot be undone and an older release may still be serving.
         """
+
+        def explain() -> None:
+            say(f"the embedded database in {home_of(self.settings)} may still run. The next command on it stops it")
+
         log = structlog.get_logger()
         with (
+            explaining_forced_exit(explain) if self.settings.database_url is None else nullcontext(),
             defer_signals(),
             open_access(self.settings, log=log, migrates=migrates, creates=creates, as_owner=as_owner) as access,
         ):

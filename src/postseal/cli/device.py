@@ -8,7 +8,7 @@ from typing import Annotated
 from typer import Argument, BadParameter, Option, Typer
 
 from postseal.cli.command import Session, TenantName, command
-from postseal.cli.output import OUTCOME_UNKNOWN, record, say
+from postseal.cli.output import describe_change, output_errors, record, say
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError, Reason, Refused, Unavailable
 from postseal.private_files import write_private
@@ -42,9 +42,13 @@ def enroll(
         raise BadParameter("Add --generate to create the key on this machine, or use `device invite`.")
     seed = ed25519.generate()
     public_key = ed25519.public_key(seed)
+    advice = (
+        f"The outcome is unknown. {key_out} is kept, since its key may be enrolled. Repeat the command with another "
+        f"file, and with --add-key if `postseal device list {tenant}` shows the device"
+    )
 
     async def flow(database: Database) -> Enrolled:
-        with _new_key_file(key_out, seed):
+        with _new_key_file(key_out, seed, advice):
             operator = Operator(database, session.settings, session.account, tenant)
             invitation = await invite_device(operator, NewInvitation(device, project, account, add_key))
             keyid = ed25519.thumbprint(public_key)
@@ -60,14 +64,16 @@ def enroll(
                 overlap_s=session.settings.rotation_overlap_s,
             )
 
-    with explaining_interruption(lambda: say(OUTCOME_UNKNOWN)):
+    with explaining_interruption(lambda: say(advice)):
         enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
         del enrolled["again"], enrolled["tenantCreatedAtUs"]  # Only a device that enrols itself needs them.
-        session.print(enrolled)
+        advice = describe_change(enrolled, has_secret=True)
+        with output_errors(advice):
+            session.print(enrolled)
 
 
 @contextmanager
-def _new_key_file(path: Path, seed: bytes) -> Generator[None]:
+def _new_key_file(path: Path, seed: bytes, if_unknown: str) -> Generator[None]:
     """Write the private key before it is used. Remove it only if the enrolment definitely failed."""
     try:
         write_private(path, ed25519.seed_to_pem(seed))
@@ -79,7 +85,5 @@ def _new_key_file(path: Path, seed: bytes) -> Generator[None]:
         path.unlink()
         raise
     except Unavailable as error:
-        raise Unavailable(
-            f"{error}; {path} is kept, since its key may be enrolled. Retry with another file, "
-            "and with --add-key if the device is listed"
-        ) from None
+        error.add_note(if_unknown)
+        raise

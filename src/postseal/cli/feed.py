@@ -16,6 +16,7 @@ from postseal.cli.output import TRY_AGAIN, database_errors, echo, fail, print_js
 from postseal.database.pool import Connection, Database, Part
 from postseal.errors import REPEATED_PAGE, AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
+from postseal.process import exiting_on_signal
 from postseal.registry.feed import FeedKey
 from postseal.registry.operation import from_milliseconds
 from postseal.registry.streams import COLUMNS, stream_of
@@ -99,8 +100,9 @@ async def _print_feed(
             is_down = True
             await asyncio.sleep(POLL_S)
             continue
-        for item in page.items:
-            _print(item, as_json=as_json)
+        with exiting_on_signal():  # The reader of stdout may have stopped.
+            for item in page.items:
+                _print(item, as_json=as_json)
         position, check, is_down = page.next, page.check, False
         needs_hint = needs_hint and not any(item.type == "event" for item in page.items)
         if needs_hint and position >= head:

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from inspect import Parameter, Signature
 from pathlib import Path
 from time import monotonic, sleep
@@ -18,10 +19,13 @@ from postseal.cli.command import Session, command
 from postseal.cli.output import (
     OUTCOME_UNKNOWN,
     TRY_AGAIN,
+    can_print,
     confirm,
     database_errors,
+    describe_change,
     echo,
     fail,
+    output_errors,
     print_json,
     print_record,
     print_table,
@@ -31,7 +35,7 @@ from postseal.cli.output import (
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
 from postseal.errors import REPEATED_PAGE, TENANT_FENCED, AdminError, PostsealError, Refused, Unavailable
-from postseal.process import explaining_interruption, run_until_signal
+from postseal.process import explaining_forced_exit, explaining_interruption, run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
     AnyOperation,
@@ -39,6 +43,7 @@ from postseal.registry.operation import (
     Field,
     Operator,
     Request,
+    SecretResult,
     Table,
     View,
     document_of,
@@ -139,16 +144,17 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         requests = [_request(usage, each) for each in calls]
         is_refused = False
         with _runner(session, operation, given.get("tenant"), service_url, credential_file) as run:
-            for done, (each, request) in enumerate(zip(calls, requests, strict=True), 1):
+            for done, (each, request) in enumerate(zip(calls, requests, strict=True)):
+                say_stop = partial(_say_stop, given[name][done:] if name else [])
                 try:
-                    _call(session, usage, each, request, run, yes=yes, wait_s=wait_s)
-                except (PostsealError, SystemExit) as error:
+                    with explaining_forced_exit(say_stop):
+                        _call(session, usage, each, request, run, yes=yes, wait_s=wait_s)
+                except (PostsealError, SystemExit, KeyboardInterrupt) as error:
                     if name and len(calls) > 1 and isinstance(error, Refused):
                         say(f"{each[name]}: {error}")
                         is_refused = True
                         continue
-                    if name and calls[done:]:  # An outage or the user's "no" would affect the other names too.
-                        say(f"stopped at {each[name]}; not tried: {' '.join(given[name][done:])}")
+                    say_stop()  # An outage or the user's "no" would affect the other names too.
                     raise
         if is_refused:
             raise SystemExit(1)
@@ -158,6 +164,11 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
     session = Parameter("session", Parameter.POSITIONAL_ONLY)
     callback.__signature__ = Signature([session, *_parameters(usages)])  # pyright: ignore[reportFunctionMemberAccess] - Typer reads it
     return callback
+
+
+def _say_stop(names: Sequence[str]) -> None:
+    if names[1:]:
+        say(f"stopped at {names[0]}; not tried: {' '.join(names[1:])}")
 
 
 def _call(
@@ -175,27 +186,31 @@ def _call(
         is_confirmed = yes or _is_confirmed(operation, request, inputs, run)
     request, if_unknown = _prepare_repeat(operation, request)
     result: Document = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
-    is_waiting = False
+    advice, is_waiting, wait_error = if_unknown if is_confirmed else "", False, None
 
     def explain() -> None:
-        if is_waiting:
-            say("the request is stored, so do not repeat it. Only the wait was interrupted")
+        if advice:
+            say(advice)
+        if is_waiting and can_print():
             _report(session, operation, arguments, inputs, result)
-        elif if_unknown:
-            say(if_unknown)
 
     # The block includes the output, because until then the user does not know that the request has committed.
     with explaining_interruption(explain), database_errors(if_unknown or TRY_AGAIN):
         if is_confirmed:
-            result = document_of(run(operation, request))
+            result = document_of(response := run(operation, request))
+            has_secret = isinstance(response, SecretResult) or bool(result.get("secrets"))
+            advice = if_unknown and describe_change(document_of(request) | result, has_secret=has_secret)
         if operation.progress and wait_s:
             is_waiting = True
             try:
                 result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
             except PostsealError as error:
-                _report(session, operation, arguments, inputs, result)
-                fail(f"the request is stored, so do not repeat it. Only the wait failed: {error}")
-        _report(session, operation, arguments, inputs, result)
+                wait_error = error
+            is_waiting = False
+        with output_errors(advice):
+            _report(session, operation, arguments, inputs, result)
+        if wait_error:
+            fail(f"{advice}. Only the wait failed: {wait_error}")
 
 
 def _report(session: Session, operation: AnyOperation, arguments: Document, inputs: Document, result: Document) -> None:

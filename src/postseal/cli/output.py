@@ -2,6 +2,7 @@
 
 import errno
 import json
+import select
 import sys
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,6 +16,8 @@ from postseal.errors import PORT_IN_USE, PostsealError, TenantFenced, Unavailabl
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
 TRY_AGAIN = "Try again"
+PUBLIC_IDS = ("command", "delivery", "broadcast", "credentialId", "keyid", "idempotencyKey")
+SECRET_LOST = "Its secret cannot be shown again: revoke or replace the secret"  # noqa: S105 - a message
 REMEDIES = {  # by SQLSTATE
     "42501": (
         "Use the login that owns the database and has CREATEROLE. "
@@ -69,6 +72,34 @@ def age(seconds: int) -> str:
 def echo(lines: str) -> None:
     """Print on stdout. Control characters other than line breaks are escaped, so that no data controls the terminal."""
     print(*map(text, lines.split("\n")), sep="\n", flush=True)
+
+
+def can_print() -> bool:
+    """Whether stdout accepts a few lines without blocking."""
+    try:
+        return bool(select.select([], [sys.stdout], [], 0)[1])
+    except (OSError, TypeError):  # The stream has no descriptor, or is None.
+        return True
+
+
+def describe_change(result: Record, *, has_secret: bool) -> str:
+    """Return the advice for a committed change whose result the user has not seen. It contains no secret."""
+    ids = ", ".join(f"{name} {result[name]}" for name in PUBLIC_IDS if result.get(name))
+    advice = f"The change took effect{ids and f' ({ids})'}, so do not repeat it"
+    return f"{advice}. {SECRET_LOST}" if has_secret else advice
+
+
+@contextmanager
+def output_errors(advice: str) -> Generator[None]:
+    """Fail with the advice of `describe_change` if the block cannot print. A read has no advice."""
+    if sys.stdout is None and SECRET_LOST in advice:  # `print` would silently do nothing.
+        fail(f"cannot print the result: stdout is closed. {advice}")
+    try:
+        yield
+    except OSError as error:
+        if not advice:
+            raise
+        fail(f"cannot print the result: {error.strerror}. {advice}")
 
 
 def _camel(name: str) -> str:
@@ -134,7 +165,10 @@ def one_line_errors() -> Generator[None]:
 
 @contextmanager
 def database_errors(advice: str) -> Generator[None]:
-    """Report the database's errors like `one_line_errors`. `advice` follows an error that has no remedy of its own."""
+    """Report the database's errors like `one_line_errors`. `advice` follows an error that has no remedy of its own.
+
+    Notes on Unavailable replace both the advice and the remedy.
+    """
     try:
         yield
     except TenantFenced as error:
@@ -146,14 +180,16 @@ def database_errors(advice: str) -> Generator[None]:
     except Unavailable as error:
         # A command prints no log, so it names the cause itself.
         cause = error.__cause__ or error.__context__
-        fail(_explain_database_error(cause, advice) or f"{str(error).rstrip('.')}. {advice}")
+        notes = ". ".join(dict.fromkeys(getattr(error, "__notes__", [])))
+        advice, remedies = (notes, {}) if notes else (advice, REMEDIES)
+        fail(_explain_database_error(cause, advice, remedies) or f"{str(error).rstrip('.')}. {advice}")
     except Exception as error:
-        if explanation := _explain_database_error(error, advice):
+        if explanation := _explain_database_error(error, advice, REMEDIES):
             fail(explanation)
         raise
 
 
-def _explain_database_error(error: BaseException | None, advice: str) -> str | None:
+def _explain_database_error(error: BaseException | None, advice: str, remedies: Mapping[str, str]) -> str | None:
     """Return the problem and the remedy of a psycopg error, or None for any other error."""
     if (diagnostic := getattr(error, "diag", None)) is None:
         return None
@@ -167,7 +203,7 @@ def _explain_database_error(error: BaseException | None, advice: str) -> str | N
             f"lost the connection to the database: {problem}. The server may have stopped, or this command stalled "
             f"for 10 s. {advice}"
         )
-    remedy = REMEDIES.get(diagnostic.sqlstate, f"See PostgreSQL's log. {advice}")
+    remedy = remedies.get(diagnostic.sqlstate, f"See PostgreSQL's log. {advice}")
     return f"the database refused: {problem}. {remedy}"
 
 

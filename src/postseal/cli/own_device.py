@@ -28,7 +28,7 @@ from tempfile import TemporaryDirectory
 from typing import IO, Any, NoReturn, TypeVar, cast
 
 from postseal import tracing
-from postseal.cli import ON_DEVICE
+from postseal.cli import ON_DEVICE, discard_stdout
 from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
 from postseal.device import Command, Device, Event, OutboxFull, Reject, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
@@ -110,7 +110,7 @@ def run(words: Sequence[str]) -> None:
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     except BrokenPipeError:
-        _discard_stdout()
+        discard_stdout()
         sys.exit(1)
 
 
@@ -151,12 +151,6 @@ def _become_owner(args: Namespace) -> None:
             change()
     args.home = home
     os.environ.update(variables if os.geteuid() else {})
-
-
-def _discard_stdout() -> None:
-    """Keep the flush at exit from failing again."""
-    with suppress(OSError):  # The stream has no descriptor.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def parser() -> ArgumentParser:
@@ -324,7 +318,7 @@ def _send(args: Namespace) -> None:
         for sent in queued:
             _print_sent(args, sent)
     except OSError as error:
-        _discard_stdout()
+        discard_stdout()
         fail(f"the events are queued, but stdout cannot be written: {error.strerror}. Do not send them again.")
 
 
