@@ -250,7 +250,7 @@ async def create_signing_keys(operator: Operator, _: Request) -> KeyFiles:
         raise AdminError(
             Reason.CONFLICT, f"tenant {operator.tenant!r} has a next signing key: run `postseal key rotate`"
         )
-    with _new_key_file(operator) as (key, file), _new_key_file(operator) as (next_key, next_file):
+    with _new_key_file(operator) as (key, file), _new_key_file(operator, file.stem) as (next_key, next_file):
 
         async def add_both(operator: Operator) -> None:
             await add(operator, key, KeyState.ACTIVE)
@@ -294,7 +294,7 @@ async def rotate_signing_key(operator: Operator, request: SigningRotation) -> Ro
         await PemFolder(folder).sign(tenant, next_keyid, b"")
     except SigningFailed as error:
         raise AdminError(Reason.CONFLICT, f"the next signing key was not activated, because {error}") from None
-    with _new_key_file(operator) as (key, next_file):
+    with _new_key_file(operator, activated=next_keyid) as (key, next_file):
         done = await operator.transact(rotate, key, overlap_s=overlap_s)
     file = path_of(folder, tenant, done.keyid)
     return RotatedKeyFiles(done.keyid, str(file), next_file.stem, str(next_file), done.retiring, done.accept_until_ms)
@@ -307,8 +307,11 @@ async def _find_current(operator: Operator) -> tuple[str | None, str | None]:
 
 
 @contextmanager
-def _new_key_file(operator: Operator) -> Generator[tuple[bytes, Path]]:
-    """Write a private key before it is registered, so that a crash cannot leave a registered key without its file."""
+def _new_key_file(operator: Operator, activated: str = "") -> Generator[tuple[bytes, Path]]:
+    """Write a private key before it is registered, so that a crash cannot leave a registered key without its file.
+
+    `activated` is the id of the key that the command activates, if that is another key.
+    """
     seed = ed25519.generate()
     folder = folder_of(operator.settings)
     try:
@@ -322,7 +325,12 @@ def _new_key_file(operator: Operator) -> Generator[tuple[bytes, Path]]:
         file.unlink()
         raise
     except Unavailable as error:
-        raise Unavailable(f"{error}; {file} is kept, since its key may be registered") from None
+        error.add_note(
+            f"The outcome is unknown: repeat the command only if `postseal key list {operator.tenant} --signing` does "
+            f"not show {activated or file.stem} as active"
+        )
+        error.add_note(f"{file} is kept, since its key may be registered")
+        raise
 
 
 # Unique indexes allow one active and one next key per tenant.

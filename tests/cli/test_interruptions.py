@@ -1,0 +1,178 @@
+"""Commands whose stdout fails or blocks, whose database stops answering, or that get a signal."""
+
+import fcntl
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import psycopg
+import pytest
+from ran import Cli
+from running import DEADLINE_S, POSTSEAL, on, started
+from test_commands import send
+from test_program import is_running
+
+from fleet import as_owner, enrol
+from made_home import put_made_home
+from outgoing import decision
+from postseal.database.access import Access
+from postseal.database.pool import UNUSABLE
+from postseal.errors import Unavailable
+from postseal.registry import signing_keys
+from postseal.registry.operation import Operator
+from until import until
+
+SEND = ("command", "send", "acme", "apollo", "d1", "proposal-decision", json.dumps(decision()))
+WAITING = "SELECT FROM pg_locks WHERE NOT granted"
+
+
+@pytest.fixture
+def commands(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cli:
+    """The command line, with a signing key and a device that has sent an event."""
+    monkeypatch.setenv("POSTSEAL_SIGNING_KEYS_DIR", str(tmp_path / "signing"))
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    send(access, enrol(access, "d1"), 1)
+    assert on_database("key", "create", "acme").code == 0
+    assert on_database("destination", "create", "acme", "apollo", "d1", "--mode", "pull").code == 0
+    return on_database
+
+
+def fail_output(redirection: str, *words: object) -> str:
+    """Run a command with a closed pipe or the redirection as its stdout, and return its error line."""
+    reading, writing = os.pipe()
+    os.close(reading)
+    command = ["sh", "-c", f'exec "$@" {redirection}', "-", POSTSEAL, *map(str, words)]
+    with os.fdopen(writing) as pipe:
+        ran = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, text=True, check=False, timeout=DEADLINE_S)
+    assert (ran.returncode, ran.stderr.count("\n"), "took effect" in ran.stderr) == (1, 1, True), ran.stderr
+    return ran.stderr
+
+
+@pytest.mark.parametrize("redirection", ["", ">/dev/full"])
+def test_a_failed_output_names_the_idempotency_key(commands: Cli, redirection: str) -> None:
+    [key] = re.findall(r"idempotencyKey ([\w-]+)", fail_output(redirection, *SEND))
+    assert commands(*SEND, "--idempotency-key", key, "--json").document["sequence"] == 1
+
+
+@pytest.mark.parametrize("redirection", [">/dev/full", ">&-"])
+def test_a_failed_output_reports_an_unseen_secret(commands: Cli, tmp_path: Path, redirection: str) -> None:
+    why = fail_output(redirection, "credential", "create", "acme", "--role", "consumer", "--project", "apollo")
+    [credential_id] = re.findall(r"credentialId ([\w-]+)", why)
+    assert commands("credential", "revoke", "acme", credential_id).code == 0
+    enroll = ("device", "enroll", "acme", "d2", "--project", "apollo", "--generate", "--key-out", tmp_path / "key")
+    for line in why, fail_output(redirection, *enroll):
+        assert ("secret" in line, "ps_" in line) == (True, False)
+
+
+@contextmanager
+def blocked(*words: str) -> Iterator[subprocess.Popen[str]]:
+    """Run a command whose stdout is a full pipe."""
+    reading, writing = os.pipe()
+    os.write(writing, bytes(fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, 4096)))
+    with (
+        os.fdopen(reading),
+        os.fdopen(writing) as pipe,
+        subprocess.Popen([POSTSEAL, *words], stdout=pipe, stderr=subprocess.PIPE, text=True) as process,
+    ):
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("words", [("feed", "tail", "acme", "apollo", "--follow"), SEND], ids=["tail", "send"])
+@pytest.mark.usefixtures("commands")
+def test_one_signal_ends_a_blocked_output(words: tuple[str, ...], number: int) -> None:
+    with blocked(*words) as process:
+        until(lambda: Path(f"/proc/{process.pid}/syscall").read_text().split()[1:2] == ["0x1"])  # It is on stdout.
+        process.send_signal(number)
+        _, err = process.communicate(timeout=DEADLINE_S)
+    assert process.returncode == 128 + number
+    assert "took effect" in err if words == SEND else not err
+
+
+@pytest.mark.usefixtures("commands")
+def test_one_signal_ends_a_wait_whose_output_would_block(access: Access) -> None:
+    with blocked(*SEND, "--wait", "600") as process, as_owner(access) as owner:
+        until(lambda: owner.execute("SELECT FROM deliveries").rowcount)
+        with owner.transaction():
+            owner.execute("LOCK schema_migrations")  # The next poll waits for this lock.
+            until(lambda: owner.execute(WAITING).rowcount)
+            process.terminate()
+            _, err = process.communicate(timeout=DEADLINE_S)
+    assert process.returncode == 143
+    assert re.search(r"command [\w-]{36}.*do not repeat it", err)
+
+
+@pytest.mark.parametrize("command", ["tenant list", "migrate --plan"])
+def test_the_checks_at_startup_have_a_deadline(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr("postseal.database.access.DATABASE_DEADLINE_S", 0.2)
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("LOCK schema_migrations")
+        assert "did not answer within 0.2 s" in on_database(*command.split()).why
+
+
+def test_one_signal_ends_the_checks_at_startup(access: Access) -> None:
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("LOCK schema_migrations")
+        with started("tenant", "list", **on(access)) as (process, _, err):
+            until(lambda: owner.execute(WAITING).rowcount)
+            process.terminate()
+            assert (process.wait(DEADLINE_S), err.rest()) == (143, [])
+
+
+def test_a_second_signal_says_that_the_embedded_database_may_still_run(cli: Cli, run_folder: Path) -> None:
+    home = run_folder / f"left-{os.getpid()}"
+    put_made_home(home)
+    program = f"""
+import signal
+from postseal.cli.command import open_session
+with open_session(data_dir={str(home)!r}).access(migrates=True):
+    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)
+"""
+    try:
+        ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+        assert (ran.returncode, f"database in {home} may still run" in ran.stderr) == (143, True)
+    finally:
+        cli("tenant", "list", "--data-dir", home)
+    assert not is_running(home)
+
+
+@pytest.mark.parametrize("verb", ["create", "rotate"])
+def test_a_lost_commit_of_a_signing_key_says_how_to_check_it(
+    commands: Cli, monkeypatch: pytest.MonkeyPatch, verb: str
+) -> None:
+    transact = Operator.transact
+
+    async def lose_response(operator: Operator, work: Any, *arguments: Any, **options: Any) -> Any:
+        result = await transact(operator, work, *arguments, **options)
+        if work is signing_keys.rotate or work.__name__ == "add_both":
+            raise Unavailable(UNUSABLE) from psycopg.OperationalError("the server closed the connection")
+        return result
+
+    commands("tenant", "create", "new")
+    tenant = "new" if verb == "create" else "acme"
+    monkeypatch.setattr(Operator, "transact", lose_response)
+    why = commands("key", verb, tenant).why
+    [(check, keyid)] = re.findall(r"closed the connection.*only if `postseal (.+)` does not show (\S+) as active", why)
+    assert not re.search("retry|try again|service", why)
+    keys = commands(*check.split(), "--json").document["items"]
+    assert [key["keyid"] for key in keys if key["state"] == "active"] == [keyid]
+
+
+def test_an_interrupted_list_of_names_says_where_it_stopped(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postseal.cli.operations._run_locally", Mock(side_effect=[None, KeyboardInterrupt]))
+    ran = cli("device", "retire", "acme", "a", "b", "c")
+    assert (ran.code, "stopped at b; not tried: c" in ran.err) == (130, True)
