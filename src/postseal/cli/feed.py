@@ -20,6 +20,7 @@ from postseal.process import exiting_on_signal
 from postseal.registry.feed import FeedKey
 from postseal.registry.operation import from_milliseconds
 from postseal.registry.streams import COLUMNS, stream_of
+from postseal.threads import run_in_thread
 from postseal.wire.envelope import MAX_INTEGER
 
 PAGE_ITEMS = 500
@@ -59,8 +60,6 @@ def tail(
         await print_from(FeedReader(database, feed, Selection(device, kind)).read)
 
     async def read_remotely(position: int, check: str, limit: int) -> FeedPage:
-        from postseal.consumer.transport import run_in_thread  # noqa: PLC0415 - local commands start faster without it
-
         query = {"after": position, "check": check, "device": device, "kind": kind}
         # On the event loop, a request that hangs would delay Ctrl-C.
         page: FeedPage = await run_in_thread(lambda: service.send("GET", "/events", FeedPage, query=query, limit=limit))

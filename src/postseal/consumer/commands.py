@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 from msgspec import Raw, Struct, to_builtins
 from msgspec.json import encode
 
-from postseal.consumer.transport import Transport, cancellation, log, run_in_thread
+from postseal.consumer.transport import Transport, cancellation, log
 from postseal.device.failover import LastResponse
 from postseal.errors import (
     PATTERNS,
@@ -24,6 +24,7 @@ from postseal.errors import (
     require_type,
 )
 from postseal.sensitive import hides_locals
+from postseal.threads import run_in_thread
 from postseal.wire.envelope import MAX_ENQUEUE_BYTES
 from postseal.wire.payload import IDEMPOTENCY_KEY
 

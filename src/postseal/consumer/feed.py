@@ -19,12 +19,13 @@ from uuid import uuid4
 from msgspec import Struct
 
 from postseal.consumer.events import Cursor, Event, Missing, Verifier
-from postseal.consumer.transport import Transport, log, require_names, run_in_thread
+from postseal.consumer.transport import Transport, log, require_names
 from postseal.device.failover import LastResponse
 from postseal.device.http import upkeep_pause_s
 from postseal.device.system import start_timer
 from postseal.errors import REPEATED_PAGE, Refused, Unavailable, Unreachable, require_type
 from postseal.sensitive import hides_locals
+from postseal.threads import run_in_thread
 
 PAGE_ITEMS: Final = 1_000
 LONG_POLL_S: Final = 30

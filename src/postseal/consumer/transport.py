@@ -3,14 +3,12 @@
 A success or a refusal counts only if it echoes the nonce of its request.
 """
 
-import asyncio
 import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
-from contextvars import ContextVar, copy_context
+from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import replace
 from http import HTTPStatus
 from http.client import HTTPMessage
@@ -250,18 +248,3 @@ def _refusal(reason: str, detail: str, doubt: str) -> Refused:
         return Refused(Reason(reason), detail)
     except ValueError:  # The service is newer than this client.
         return Refused(Reason.REQUEST_INVALID, f"{reason}: {detail}")
-
-
-def run_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Start `work` in a daemon thread. Long polls would exhaust asyncio's executor and delay the program's exit."""
-    future = Future[T]()
-    future.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
-            future.set_exception(error)
-
-    threading.Thread(target=copy_context().run, args=[run], name="postseal", daemon=True).start()
-    return asyncio.wrap_future(future)

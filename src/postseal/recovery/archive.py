@@ -28,7 +28,6 @@ from typing import Any, LiteralString, TypeAlias
 
 from psycopg.errors import DataError, DeadlockDetected, LockNotAvailable
 
-from postseal.consumer.transport import run_in_thread
 from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.migrate import migrations
@@ -52,6 +51,7 @@ from postseal.recovery.verify import (
 from postseal.recovery.watchdog import watched
 from postseal.registry.operation import record_event
 from postseal.tasks import start_shared
+from postseal.threads import run_in_thread
 
 PART_ROWS = 100_000
 PAGE_FINGERPRINTS = 40

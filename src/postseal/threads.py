@@ -1,0 +1,25 @@
+"""Blocking calls from asyncio. Unlike tasks.py, this module needs no server dependency."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import copy_context
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def run_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
+    """Start `work` in a daemon thread. Long requests would exhaust asyncio's executor and delay the exit."""
+    future = Future[T]()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
+            future.set_exception(error)
+
+    threading.Thread(target=copy_context().run, args=[run], name="postseal", daemon=True).start()
+    return asyncio.wrap_future(future)
