@@ -52,7 +52,7 @@ def fail_output(redirection: str, *words: object) -> str:
     command = ["sh", "-c", f'exec "$@" {redirection}', "-", POSTSEAL, *map(str, words)]
     with os.fdopen(writing) as pipe:
         ran = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, text=True, check=False, timeout=DEADLINE_S)
-    assert (ran.returncode, ran.stderr.count("\n"), "took effect" in ran.stderr) == (1, 1, True), ran.stderr
+    assert (ran.returncode, ran.stderr.count("\n"), "request succeeded" in ran.stderr) == (1, 1, True), ran.stderr
     return ran.stderr
 
 
@@ -69,7 +69,7 @@ def test_a_failed_output_reports_an_unseen_secret(commands: Cli, tmp_path: Path,
     assert commands("credential", "revoke", "acme", credential_id).code == 0
     enroll = ("device", "enroll", "acme", "d2", "--project", "apollo", "--generate", "--key-out", tmp_path / "key")
     for line in why, fail_output(redirection, *enroll):
-        assert ("secret" in line, "ps_" in line) == (True, False)
+        assert ("secret" in line, "ps_" in line, "do not repeat" in line) == (True, False, False)
 
 
 @contextmanager
@@ -97,7 +97,7 @@ def test_one_signal_ends_a_blocked_output(words: tuple[str, ...], number: int) -
         process.send_signal(number)
         _, err = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 128 + number
-    assert "took effect" in err if words == SEND else not err
+    assert "request succeeded" in err if words == SEND else not err
 
 
 @pytest.mark.usefixtures("commands")
@@ -123,13 +123,23 @@ def test_the_checks_at_startup_have_a_deadline(
         assert "did not answer within 0.2 s" in on_database(*command.split()).why
 
 
-def test_one_signal_ends_the_checks_at_startup(access: Access) -> None:
+@pytest.mark.parametrize("command", ["tenant list", "device enroll acme d1 --project apollo --generate --key-out {}"])
+def test_one_signal_ends_the_checks_at_startup(access: Access, tmp_path: Path, command: str) -> None:
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK schema_migrations")
-        with started("tenant", "list", **on(access)) as (process, _, err):
+        with started(*command.format(tmp_path / "key").split(), **on(access)) as (process, _, err):
             until(lambda: owner.execute(WAITING).rowcount)
             process.terminate()
             assert (process.wait(DEADLINE_S), err.rest()) == (143, [])
+
+
+def test_an_interrupted_enrolment_names_its_key_file(
+    on_database: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.cli.device.invite_device", Mock(side_effect=SystemExit(143)))
+    key = tmp_path / "key"
+    ran = on_database("device", "enroll", "acme", "d1", "--project", "apollo", "--generate", "--key-out", key)
+    assert (ran.code, f"{key} is kept" in ran.err, key.exists()) == (143, True, True)
 
 
 def test_a_second_signal_says_that_the_embedded_database_may_still_run(cli: Cli, run_folder: Path) -> None:
@@ -144,7 +154,7 @@ with open_session(data_dir={str(home)!r}).access(migrates=True):
 """
     try:
         ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-        assert (ran.returncode, f"database in {home} may still run" in ran.stderr) == (143, True)
+        assert (ran.returncode, f"database in {home} may still run. Unless" in ran.stderr) == (143, True)
     finally:
         cli("tenant", "list", "--data-dir", home)
     assert not is_running(home)

@@ -49,7 +49,8 @@ class Session:
         """
 
         def explain() -> None:
-            say(f"the embedded database in {home_of(self.settings)} may still run. The next command on it stops it")
+            home = home_of(self.settings)
+            say(f"the embedded database in {home} may still run. Unless it is in use, the next command stops it")
 
         log = structlog.get_logger()
         with (

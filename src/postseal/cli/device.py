@@ -42,12 +42,14 @@ def enroll(
         raise BadParameter("Add --generate to create the key on this machine, or use `device invite`.")
     seed = ed25519.generate()
     public_key = ed25519.public_key(seed)
-    advice = (
-        f"The outcome is unknown. {key_out} is kept, since its key may be enrolled. Repeat the command with another "
-        f"file, and with --add-key if `postseal device list {tenant}` shows the device"
-    )
+    advice = ""
 
     async def flow(database: Database) -> Enrolled:
+        nonlocal advice
+        advice = (
+            f"The outcome is unknown. {key_out} is kept, since its key may be enrolled. Repeat the command with "
+            f"another file, and with --add-key if `postseal device list {tenant}` shows the device"
+        )
         with _new_key_file(key_out, seed, advice):
             operator = Operator(database, session.settings, session.account, tenant)
             invitation = await invite_device(operator, NewInvitation(device, project, account, add_key))
@@ -64,7 +66,7 @@ def enroll(
                 overlap_s=session.settings.rotation_overlap_s,
             )
 
-    with explaining_interruption(lambda: say(advice)):
+    with explaining_interruption(lambda: say(advice) if advice else None):
         enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
         del enrolled["again"], enrolled["tenantCreatedAtUs"]  # Only a device that enrols itself needs them.
         advice = describe_change(enrolled, has_secret=True)

@@ -17,7 +17,7 @@ MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
 TRY_AGAIN = "Try again"
 PUBLIC_IDS = ("command", "delivery", "broadcast", "credentialId", "keyid", "idempotencyKey")
-SECRET_LOST = "Its secret cannot be shown again: revoke or replace the secret"  # noqa: S105 - a message
+SECRET_LOST = "its secret cannot be shown again. Revoke or replace the secret"  # noqa: S105 - a message
 REMEDIES = {  # by SQLSTATE
     "42501": (
         "Use the login that owns the database and has CREATEROLE. "
@@ -83,10 +83,10 @@ def can_print() -> bool:
 
 
 def describe_change(result: Record, *, has_secret: bool) -> str:
-    """Return the advice for a committed change whose result the user has not seen. It contains no secret."""
+    """Return the advice for a successful write whose result the user has not seen. It contains no secret."""
     ids = ", ".join(f"{name} {result[name]}" for name in PUBLIC_IDS if result.get(name))
-    advice = f"The change took effect{ids and f' ({ids})'}, so do not repeat it"
-    return f"{advice}. {SECRET_LOST}" if has_secret else advice
+    advice = f"but {SECRET_LOST}" if has_secret else "so do not repeat it"
+    return f"The request succeeded{ids and f' ({ids})'}, {advice}"
 
 
 @contextmanager
