@@ -212,6 +212,16 @@ def test_rows_with_extreme_times_are_listed_and_revoked(commands: Cli, access: A
         assert commands(*line.split()).code == 0, line
 
 
+def test_a_long_removal_period_is_added_to_an_extreme_time(
+    commands: Cli, access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("POSTSEAL_KEY_REMOVAL_DAYS", "400")
+    with as_owner(access) as owner:
+        owner.execute("UPDATE key_uses SET last_at = 'infinity'")
+    [key] = commands("key", "list", "acme", "--json").document["items"]
+    assert "until 9999-01-01" in commands("key", "remove", "acme", key["keyid"], "--dry-run").text
+
+
 def test_an_exhausted_key_set_version_gets_advice_that_works(commands: Cli, access: Access) -> None:
     keyid = commands("key", "create", "acme", "--json").document["keyid"]
     with as_owner(access) as owner:

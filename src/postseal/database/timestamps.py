@@ -10,7 +10,7 @@ from psycopg.pq import Format
 
 EARLIEST: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LATEST: Final = datetime(9999, 1, 1, tzinfo=UTC)
-"""The API accepts the same range. A duration can be added to this time without an overflow."""
+"""The API accepts the same range. Up to 364 days can be added to this time without an overflow."""
 
 
 class _TextLoader(Loader):

@@ -12,6 +12,7 @@ from typing import Annotated, Any, LiteralString
 from msgspec import Meta
 
 from postseal.database import clock
+from postseal.database.timestamps import LATEST
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry import devices
@@ -582,6 +583,7 @@ def find_blockers(operator: Operator, key: StoredKey, uses: Sequence[Use] = (), 
     last_used_at = max((use.last_at for use in uses), default=None) if key.device else key.ended_at
     on_hold = on_hold and (key.device is None or bool(uses))  # An unused device key verifies no retained payload.
     window, now = timedelta(seconds=operator.settings.key_window_s), key.read_at
+    last_used_at = last_used_at and min(last_used_at, LATEST - window)  # Adding the window must not overflow.
     return rules.find_blockers(key.state, key.accept_until, last_used_at, uses, on_hold=on_hold, window=window, now=now)
 
 
