@@ -331,6 +331,8 @@ REPORT_FAULT = "UPDATE presence SET blocked = 'disk_full' WHERE tenant = %s"
     [
         ([EXPIRE], "credential_expired"),
         ([EXPIRE, REPORT_FAULT], "disk_full"),
+        ([EXPIRE, REPORT_FAULT.replace("disk_full", "locked_out")], "reported_locked_out"),
+        ([EXPIRE, REPORT_FAULT.replace("disk_full", "credential_expired")], "reported_credential_expired"),
         ([RETIRE_KEY], "locked_out"),
         ([EXPIRE, RETIRE_KEY, REPORT_FAULT], "locked_out"),
         ([EXPIRE, "UPDATE keys SET state = 'retiring', accept_until = 'infinity' WHERE tenant = %s"], "locked_out"),

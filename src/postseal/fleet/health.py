@@ -200,7 +200,8 @@ class Device(Result):
     `failedCommands` counts up to 1,000 dead letters per project. The members after `reportedAtMs` are the device's own
     claims, and are null until its first report. `lostEvents` is the most events that repairs of the outbox have lost,
     or `unknown` if a repair could not count its loss. The service itself derives two values of `blockedReason`: a
-    device with `credential_expired` recovers at its next sync, and a `locked_out` device needs a new code.
+    device with `credential_expired` recovers at its next sync, and a `locked_out` device needs a new code. If a device
+    reports one of these values itself, the value gets the prefix `reported_`.
     """
 
     device: str
@@ -287,6 +288,8 @@ async def _describe(operator: Operator, scope: list[str], names: list[str]) -> l
             device.statuses = [DeviceStatus.RETIRED]
         if device.lost_events == UNKNOWN_LOSS:
             device.lost_events = "unknown"
+        if device.blocked_reason in ("credential_expired", "locked_out"):  # A device can report any word.
+            device.blocked_reason = f"reported_{device.blocked_reason}"
         device.status = next(iter(device.statuses), DeviceStatus.SILENT)
     if blocked := [name for name, device in devices.items() if DeviceStatus.BLOCKED in device.statuses]:
         query = " UNION ".join(map(find_among, LOCKED_OUT))
