@@ -288,6 +288,16 @@ def test_result_ends_with_its_retention(plane: Plane, device: Device, commands: 
     assert commands_module._failure(shown) == "the device has answered, but its result has expired"
 
 
+def test_a_handlers_own_code_is_not_taken_for_an_expired_result(plane: Plane, device: Device, commands: Commands):
+    def refuse(_command: object) -> None:
+        raise Reject("result_expired", "the job's output is deleted")
+
+    command = send(commands)
+    device.receive(refuse)
+    shown = msgspec.to_builtins(plane.operate(show_command, OneCommand(PROJECT, command)))
+    assert commands_module._failure(shown) == "the command did not succeed: it is rejected"
+
+
 def test_async_calls_share_one_client(plane: Plane, device: Device):
     async def call_all() -> list[Any]:
         async with AsyncCommands(plane.url, credential(plane), PROJECT) as commands:

@@ -270,7 +270,7 @@ class SentCommand(Result):
 def _failure(command: Document) -> str | None:
     if command.get("state", "succeeded") == "succeeded":  # Only --wait reads the state.
         return None
-    if command["code"] == "result_expired":
+    if command["code"] == "result_expired" and command["state"] != "rejected":  # A rejection can have any code.
         return "the device has answered, but its result has expired"
     if command["done"] and command["mayHaveRun"] and command["answeredAtMs"] is None:
         return f"the command is {command['state']} without a result. {deliveries.MAY_HAVE_RUN}"
