@@ -296,10 +296,11 @@ def _find_backlog(home: Home, status: Status, ages_s: Mapping[str, float]) -> It
 def _derived_conditions(identity: Identity, rejected: int, *, is_refused: bool) -> Iterator[Condition]:
     service_now_ms = (identity.contact_ms or 0) + (identity.since_contact_ms() or 0)
     remaining_s = (identity.credential_expires_ms - service_now_ms) // 1_000
-    if remaining_s <= 0 and not is_refused:  # A refusal has the same advice.
+    asks_early_renewal = identity.credential_renews_ms <= 0
+    if remaining_s <= 0 and not is_refused:  # The refusal's own condition has the same advice.
         text = "by this machine's clock, the credential has expired"
         yield Condition("credential", "credential_may_have_ended", text, f"Sync. If the service refuses it: {NEW_CODE}")
-    elif remaining_s > 0 and 0 < identity.credential_renews_ms < service_now_ms:  # <= 0 asks for an early renewal.
+    elif remaining_s > 0 and identity.credential_renews_ms < service_now_ms and not asks_early_renewal:
         text = f"by this machine's clock, the credential expires in {_format_duration(remaining_s)}"
         yield Condition("credential", "credential_ends", text, "Sync before that, or the device may need a new code.")
     if rejected:
