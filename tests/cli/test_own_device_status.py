@@ -144,7 +144,8 @@ def status_text(**changes: Any) -> str:
     mine = {name: value for name, value in changes.items() if hasattr(me, name)}
     its = {name: value for name, value in changes.items() if hasattr(stream, name)}
     me, rejected = replace(me, **mine), changes.get("rejected", 0)
-    status = Status(me, [replace(stream, **its)], rejected, list(_derived_conditions(me, rejected)))
+    conditions = list(_derived_conditions(me, rejected, is_refused=False))
+    status = Status(me, [replace(stream, **its)], rejected, conditions)
     with redirect_stdout(StringIO()) as output:
         own_device._print_status(status)
     return output.getvalue()
