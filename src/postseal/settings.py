@@ -68,7 +68,8 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         None
     )
     sync_permits_per_s: Annotated[
-        float, _meta("Envelopes per device, including refusals; also claims", gt=0, le=1e6)
+        float,
+        _meta("Envelopes per device, including refusals. Claims have a separate limit of this size", gt=0, le=1e6),
     ] = 500.0
     sync_burst: Annotated[int, _meta("Burst size for `sync_permits_per_s`", ge=100)] = 5000
     peer_permits_per_s: Annotated[float, _meta("Failed authentications per network peer", gt=0, le=1e6)] = 20.0

@@ -180,7 +180,7 @@ def test_ending_the_newest_key_says_how_to_keep_the_device_working(
 
 @pytest.mark.parametrize("at", ["infinity", "-infinity", "20000-01-01Z", "9999-12-31 23:59:59Z", "0044-03-15Z BC"])
 def test_rows_with_extreme_times_are_listed_and_revoked(commands: Cli, access: Access, device: Device, at: str) -> None:
-    """One such row made its whole list fail, so that nobody could find it."""
+    """One such row made its whole list fail, so the operator could not find it."""
     keyid = commands("key", "create", "acme", "--json").document["keyid"]
     commands("fleet-code", "create", "acme", "f1", "--project", "apollo", "--max-devices", 1, "--expires-in", 999)
     commands("hold", "place", "acme", "h1", "--reason", "audit")

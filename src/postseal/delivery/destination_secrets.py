@@ -43,7 +43,7 @@ MAX_OVERLAP_HOURS: Final = 30 * 24
 MAX_SECRETS: Final = 8
 """Secrets of a destination that can be valid at once. Each adds a signature to every request."""
 FIRST_START_ATTEMPTS: Final = 6
-"""Only the database can say that a missing key may be created, and a new embedded database can be slow."""
+"""The first start creates the key only after the database confirms that it has none. A new database can be slow."""
 TARGET_TTL_S: Final = 5.0
 MAX_TARGETS: Final = 10_000
 
