@@ -350,7 +350,10 @@ def test_a_redrive_says_that_a_destination_is_disabled(outbound: Cli, destinatio
 def test_an_interrupted_change_says_that_its_outcome_is_unknown(
     outbound: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, command: str, *, is_change: bool
 ) -> None:
-    monkeypatch.setattr(f"postseal.cli.{module}.run_until_signal", interrupt)
+    def interrupt_work(flow: Coroutine[Any, Any, object], *_: object) -> object:
+        return asyncio.run(flow) if flow.__name__ == "open_storage" else interrupt(flow)  # Opening changes nothing.
+
+    monkeypatch.setattr(f"postseal.cli.{module}.run_until_signal", interrupt_work)
     ran = outbound(*command.format(folder=tmp_path).split())
     assert (ran.code, "outcome is unknown" in ran.err) == (130, is_change)
 
