@@ -31,7 +31,7 @@ from postseal.registry.operation import Operator
 from until import until
 
 SEND = ("command", "send", "acme", "apollo", "d1", "proposal-decision", json.dumps(decision()))
-WAITING = "SELECT FROM pg_locks WHERE NOT granted"
+BLOCKED_BY_ME = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
 
 
 @pytest.fixture
@@ -106,7 +106,7 @@ def test_one_signal_ends_a_wait_whose_output_would_block(access: Access) -> None
         until(lambda: owner.execute("SELECT FROM deliveries").rowcount)
         with owner.transaction():
             owner.execute("LOCK schema_migrations")  # The next poll waits for this lock.
-            until(lambda: owner.execute(WAITING).rowcount)
+            until(lambda: owner.execute(BLOCKED_BY_ME).rowcount)
             process.terminate()
             _, err = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 143
@@ -128,7 +128,7 @@ def test_one_signal_ends_the_checks_at_startup(access: Access, tmp_path: Path, c
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK schema_migrations")
         with started(*command.format(tmp_path / "key").split(), **on(access)) as (process, _, err):
-            until(lambda: owner.execute(WAITING).rowcount)
+            until(lambda: owner.execute(BLOCKED_BY_ME).rowcount)
             process.terminate()
             assert (process.wait(DEADLINE_S), err.rest()) == (143, [])
 
