@@ -25,7 +25,8 @@ from made_home import put_made_home
 from outgoing import decision
 from postseal.database.access import Access
 from postseal.database.pool import UNUSABLE
-from postseal.errors import Unavailable
+from postseal.errors import TENANT_FENCED, Unavailable
+from postseal.private_files import write_private
 from postseal.registry import signing_keys
 from postseal.registry.operation import Operator
 from until import until
@@ -140,6 +141,25 @@ def test_an_interrupted_enrolment_names_its_key_file(
     key = tmp_path / "key"
     ran = on_database("device", "enroll", "acme", "d1", "--project", "apollo", "--generate", "--key-out", key)
     assert (ran.code, f"{key} is kept" in ran.err, key.exists()) == (143, True, True)
+
+
+@pytest.mark.parametrize(
+    "command", ["key create acme", "device enroll acme d1 --project apollo --generate --key-out {}/d1.pem"]
+)
+def test_a_tenant_that_is_paused_during_the_command_leaves_no_key_file(
+    on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    def pause_and_write(path: Path, content: bytes) -> None:
+        with as_owner(access) as owner:
+            owner.execute("INSERT INTO fences VALUES ('acme', 'leaving', gen_random_uuid(), 2) ON CONFLICT DO NOTHING")
+        write_private(path, content)
+
+    monkeypatch.setenv("POSTSEAL_SIGNING_KEYS_DIR", str(tmp_path / "signing"))
+    for module in ("cli.device", "registry.signing_keys"):
+        monkeypatch.setattr(f"postseal.{module}.write_private", pause_and_write)
+    enrol(access, "d0")
+    assert TENANT_FENCED in on_database(*command.format(tmp_path).split()).why
+    assert list(tmp_path.rglob("*.pem")) == []
 
 
 def test_a_second_signal_says_that_the_embedded_database_may_still_run(cli: Cli, run_folder: Path) -> None:

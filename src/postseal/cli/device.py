@@ -10,7 +10,7 @@ from typer import Argument, BadParameter, Option, Typer
 from postseal.cli.command import Session, TenantName, command
 from postseal.cli.output import describe_change, output_errors, record, say
 from postseal.database.pool import Database, Part
-from postseal.errors import AdminError, Reason, Refused, Unavailable
+from postseal.errors import AdminError, Reason, Refused, TenantFenced, Unavailable
 from postseal.private_files import write_private
 from postseal.process import explaining_interruption
 from postseal.registry.devices import NewInvitation, invite_device
@@ -83,7 +83,7 @@ def _new_key_file(path: Path, seed: bytes, if_unknown: str) -> Generator[None]:
         raise AdminError(Reason.CONFLICT, f"{path} already exists. Choose another file.") from None
     try:
         yield
-    except Refused:
+    except (Refused, TenantFenced):
         path.unlink()
         raise
     except Unavailable as error:

@@ -27,7 +27,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.embedded import home_of
 from postseal.database.pool import Connection, Database
-from postseal.errors import AdminError, PostsealError, Reason, Refused, Unavailable
+from postseal.errors import AdminError, PostsealError, Reason, Refused, TenantFenced, Unavailable
 from postseal.limits import Cache
 from postseal.logs import where
 from postseal.private_files import exists, read_private, sync_folder, write_private
@@ -321,7 +321,7 @@ def _new_key_file(operator: Operator, activated: str = "") -> Generator[tuple[by
         raise AdminError(Reason.CONFLICT, why) from None
     try:
         yield ed25519.public_key(seed), file
-    except AdminError:
+    except (AdminError, TenantFenced):
         file.unlink()
         raise
     except Unavailable as error:
