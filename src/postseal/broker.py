@@ -213,7 +213,7 @@ def describe(error: Exception) -> str:
     if isinstance(error, errors.Error) and "authorization" in str(error).lower():
         return "the broker refuses the login: check the user and password in nats_url"
     if isinstance(error, errors.Error) and "connections exceeded" in str(error).lower():
-        return "the broker allows no further connection: raise its max_connections, or the account's"
+        return "the broker refuses more connections: raise max_connections for the server or the account"
     for kind, cause in (
         (socket.gaierror, "the broker's name cannot be resolved: check nats_url and DNS"),
         (ssl.SSLError, "the TLS handshake failed: check the broker's TLS settings"),

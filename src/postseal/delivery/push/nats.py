@@ -168,7 +168,7 @@ class NatsSender:
             # A stream without a leader looks like a missing stream. The receiver is not at fault in either case.
             advice = (
                 f"JetStream is unavailable, or has no stream {stream} with the subjects {prefix}.>. "
-                "Check both, and the account's storage limit."
+                "Check that the stream exists, has a leader and fits the account's storage limit."
             )
             return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
         return AttemptResult()
