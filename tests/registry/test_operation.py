@@ -7,7 +7,7 @@ import pytest
 from effects import counts
 from msgspec.inspect import StrType
 
-from fleet import enrol, local_operator
+from fleet import as_owner, enrol, issue, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Database
 from postseal.errors import AdminError, Refused
@@ -57,6 +57,25 @@ async def test_a_custom_verifiers_credential_needs_no_row(
     enrol(access)
     operator.credential_id = credential_id
     await operator.transact(Operator.audit, "test")
+
+
+async def test_a_revocation_between_two_steps_says_that_the_change_is_partial(
+    operator: Operator, access: Access
+) -> None:
+    @operation("POST", atomic=False)
+    async def bulk(operator: Operator, _: Request) -> None:
+        await operator.transact(Operator.audit, "first")
+        with as_owner(access) as owner:
+            owner.execute("UPDATE credentials SET revoked_at = now()")
+        await operator.transact(Operator.audit, "second")
+
+    enrol(access)
+    operator.credential_id = str(issue(access, "acme", None, ["apollo"], "operator").credential_id)
+    with pytest.raises(Refused, match=r"unauthenticated.*partly done"):
+        await bulk(operator, Request())
+    with as_owner(access) as owner:
+        actions = {action for (action,) in owner.execute("SELECT action FROM audit_events")}
+    assert actions & {"first", "second"} == {"first"}
 
 
 async def test_a_write_without_an_audit_event_is_rolled_back(database: Database, access: Access) -> None:

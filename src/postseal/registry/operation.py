@@ -420,7 +420,8 @@ class Operator:
             return
         cursor = await self.connection.execute(LOCK_CREDENTIAL, (self.credential_uuid, self.tenant_filter))
         if await cursor.fetchone() == (False,):
-            raise Refused(Reason.UNAUTHENTICATED, "the credential has just expired or was revoked: use a valid one")
+            why = "the credential has just expired or was revoked: use a valid one. A bulk change may be partly done"
+            raise Refused(Reason.UNAUTHENTICATED, why)
 
     async def execute(self, query: LiteralString, request: Request | None = None, /, **values: Any) -> int:
         """Run a statement and return its row count.
