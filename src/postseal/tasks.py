@@ -116,10 +116,16 @@ def watching(*tasks: asyncio.Task[None]) -> Generator[None]:
 
 @asynccontextmanager
 async def repeating(
-    name: str, step: Callable[[], Awaitable[object]], *, every_s: float, on_exit_s: float = 0.0
+    name: str,
+    step: Callable[[], Awaitable[object]],
+    *,
+    every_s: float,
+    first_s: float = math.inf,
+    on_exit_s: float = 0.0,
 ) -> AsyncGenerator[None]:
     """Call `step` during the block, with a pause of `every_s` seconds before each call. Errors are logged.
 
+    `first_s` limits the pause before the first call.
     Leaving the block cancels a running call. With `on_exit_s`, one last call follows and gets that many seconds.
     """
 
@@ -128,9 +134,10 @@ async def repeating(
             await step()
 
     async def repeat() -> None:
+        await asyncio.sleep(min(first_s, every_s))
         while True:
-            await asyncio.sleep(every_s)
             await call()
+            await asyncio.sleep(every_s)
 
     try:
         async with in_background(repeat()):

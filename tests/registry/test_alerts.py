@@ -448,6 +448,25 @@ async def test_concurrent_evaluators_announce_and_push_once(watched: Watched, ac
     assert sorted(row.event["data"]["alert"] for row in webhook.rows()) == ["device_cloned", "disk_low", "disk_low"]
 
 
+async def test_a_new_process_does_not_wait_for_a_whole_round(watched: Watched, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a service that restarted every minute evaluated nothing, and a restart looked like an outage."""
+    monkeypatch.setattr(alerts, "EVALUATE_EVERY_S", 600.0)
+    monkeypatch.setattr(alerts, "FIRST_ROUND_AFTER_S", 0.0)
+    watched.execute(CLONE)
+    with as_owner(watched.access) as owner:
+        async with watched.evaluator().running():
+            await until_async(lambda: owner.execute("SELECT FROM alert_entries").rowcount == 1)
+    assert await watched.firing() == {"device_cloned device/sensor"}
+
+
+async def test_the_status_reports_that_evaluations_have_stopped(watched: Watched):
+    await watched.evaluate(CLONE)
+    watched.execute(OUTAGE)
+    assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
+    watched.execute("UPDATE alert_feeds SET evaluated_at = now() - interval '11 minutes'")
+    assert "over 10 minutes" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+
+
 async def test_a_slow_tenant_delays_neither_the_next_tenant_nor_the_next_round(
     watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
 ):

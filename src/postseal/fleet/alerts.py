@@ -51,6 +51,8 @@ from postseal.wire.payload import SERVICE_KEY_PREFIX
 from postseal.wire.report import DISK_LOW_BYTES
 
 EVALUATE_EVERY_S: Final = 60.0
+FIRST_ROUND_AFTER_S: Final = 10.0
+"""Short, so that a process that keeps restarting still evaluates, and a restart does not count as an outage."""
 RESOLVE_AFTER_S: Final = 300
 MAX_CHANGES: Final = 5_000
 """Per rule and evaluation. A larger incident takes several evaluations."""
@@ -467,7 +469,9 @@ class Evaluator:
     async def running(self) -> AsyncGenerator[None]:
         """Start rounds during the block, with a minute's pause between them. Slow evaluations outlast their round."""
         try:
-            async with repeating("alerts", self._start_evaluations, every_s=EVALUATE_EVERY_S):
+            async with repeating(
+                "alerts", self._start_evaluations, every_s=EVALUATE_EVERY_S, first_s=FIRST_ROUND_AFTER_S
+            ):
                 yield
         finally:
             cancelled = [task for task in self._evaluations.values() if task.cancel()]
@@ -692,7 +696,7 @@ async def read_alert_feed(operator: Operator, request: AlertFeedQuery) -> AlertF
 class AlertStatus(Result):
     """When the last evaluation began, the webhook's destination, and the number of entries not yet enqueued for it.
 
-    `problem` reports a webhook that gets no alerts, or else the rules that failed in the last evaluation.
+    `problem` reports a webhook that gets no alerts, an overdue evaluation, or rules that failed in the last one.
     """
 
     evaluated_at_ms: int | None = None
@@ -705,8 +709,12 @@ class AlertStatus(Result):
 SHOW_STATUS: LiteralString = """
 SELECT nullif(evaluated_at, '-infinity') AS evaluated_at, project, destination,
        CASE WHEN destination IS NOT NULL THEN head - pushed END AS waiting,
-       'the last evaluation failed for ' || nullif(array_to_string(failed_kinds, ', '), '')
-       || ', so those alerts are out of date: see `alerts_not_evaluated` in the log of `serve`' AS problem
+       CASE WHEN isfinite(evaluated_at) AND evaluated_at < now() - interval '10 minutes' THEN
+           'alerts have not been evaluated for over 10 minutes: check that `serve` runs and does not keep restarting'
+       ELSE
+           'the last evaluation failed for ' || nullif(array_to_string(failed_kinds, ', '), '')
+           || ', so those alerts are out of date: see `alerts_not_evaluated` in the log of `serve`'
+       END AS problem
 FROM alert_feeds WHERE tenant = %(tenant)s
 """
 FIND_FAILING: LiteralString = f"""
