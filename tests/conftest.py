@@ -27,6 +27,7 @@ from postseal.database.access import Access
 from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives, start_or_join
 from postseal.database.pool import conninfo_for
 from postseal.delivery.push.secrets import load_deployment_key
+from postseal.process import _Signals, list_stop_signals
 from postseal.registry import presence
 
 # By default, Hypothesis fails a test whose examples are slow, which depends on the machine's load.
@@ -171,6 +172,17 @@ def long_timeouts() -> Iterator[None]:
         ):
             patched.setattr(f"postseal.{name}", 60.0)
         yield
+
+
+@pytest.fixture(autouse=True)
+def own_signals() -> Iterator[None]:
+    """A command that runs in this process keeps its handlers, and takes any later signal for its second one."""
+    handlers = {number: signal.getsignal(number) for number in list_stop_signals()}
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("postseal.process._signals", _Signals())
+        yield
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
 
 
 @pytest.fixture(scope="session")

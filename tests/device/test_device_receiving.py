@@ -173,7 +173,6 @@ def test_a_single_receive_succeeds_with_slow_handlers(plane: Plane, home: Path, 
         plane.make_due()
 
     monkeypatch.setattr(own_device, "_print_received", take_long)
-    monkeypatch.setattr(own_device.signal, "signal", lambda *_: None)
     monkeypatch.setattr(own_device, "time", SimpleNamespace(sleep=skip_wait))
     own_device._receive(own_device.parser().parse_args(["receive", "--home", str(home)]))
     assert (handled, plane.states("sensor")) == ([1, 2], ["delivered"] * 2)

@@ -555,7 +555,7 @@ def test_a_refused_recovery_is_no_longer_advised(
         restored.recover()
     restored.sync()
     assert {each.advice for each in restored.status().conditions} == {http.NEW_CODE}
-    with patch("signal.signal"), pytest.raises(SystemExit):
+    with pytest.raises(SystemExit):
         own_device._sync(own_device.parser().parse_args(["sync", "--home", str(backup)]))
     assert http.NEW_CODE in capsys.readouterr().err
     plane.enrol(backup, "sensor", adds_key=True)

@@ -298,7 +298,6 @@ def test_a_single_receive_succeeds_if_it_has_retried_a_failed_command(
     plane.deliver("sensor")
     monkeypatch.setattr(Device, "receive", receive_when_due)
     monkeypatch.setattr(own_device, "_print_received", fail_once)
-    monkeypatch.setattr(own_device.signal, "signal", lambda *_: None)
     own_device._receive(own_device.parser().parse_args(["receive", "--home", str(home)]))
     assert (failures, plane.states("sensor")) == ([], ["delivered"])
 
