@@ -2,6 +2,7 @@
 
 import socket
 import ssl
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -10,7 +11,7 @@ from typing import Any
 
 import pytest
 from commanding import credential
-from plane import PROJECT, Opened, Plane, Running, open_pools, running_plane
+from plane import PROJECT, NewThreads, Opened, Plane, Running, open_pools, running_plane
 
 from certificates import make_authority
 from fleet import as_owner
@@ -68,6 +69,13 @@ def timing(monkeypatch: pytest.MonkeyPatch) -> None:
 def no_quota_probe(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the search for a quota in this process. On a RAM disk, it clears 16 MiB for each device."""
     monkeypatch.setattr(system, "probe_room", lambda _folder, _file_bytes, wanted_bytes: wanted_bytes)
+
+
+@pytest.fixture
+def new_threads() -> NewThreads:
+    """Lists the clients' threads that this test started. An earlier test may have left one in a lookup or a connect."""
+    earlier = set(threading.enumerate())
+    return lambda: [thread for thread in threading.enumerate() if thread.name == "postseal" and thread not in earlier]
 
 
 @pytest.fixture

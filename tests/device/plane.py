@@ -5,6 +5,7 @@ import json
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -46,6 +47,7 @@ from postseal.wire.payload import NO_KINDS
 T = TypeVar("T")
 Opened = Callable[..., Device]
 """Opens a home, with the options of a Device."""
+NewThreads = Callable[[], list[threading.Thread]]
 
 PROJECT = "apollo"
 BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"

@@ -20,7 +20,7 @@ import msgspec
 import pytest
 from commanding import credential, echo, lose_commands, send, states
 from hostile import between, forward, listening
-from plane import PROJECT, Opened, Plane, beat, run_program, running_plane, set_url
+from plane import PROJECT, NewThreads, Opened, Plane, beat, run_program, running_plane, set_url
 
 from outgoing import new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, Feed, Refused
@@ -373,7 +373,7 @@ def test_a_call_without_a_long_poll_asks_less_and_less_often(commands: Commands,
 
 
 @pytest.mark.usefixtures("device")
-def test_a_cancelled_async_wait_stops_polling(plane: Plane, monkeypatch: pytest.MonkeyPatch):
+def test_a_cancelled_async_wait_stops_polling(plane: Plane, new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.consumer.commands.MAX_WAIT_S", 0)
     monkeypatch.setattr("postseal.consumer.commands.MIN_POLL_S", 0.01)
 
@@ -382,7 +382,7 @@ def test_a_cancelled_async_wait_stops_polling(plane: Plane, monkeypatch: pytest.
             command = await commands.send("sensor", "heartbeat", beat(1))
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(commands.result(command, wait_s=3_600), 0.05)
-            until(lambda: all(thread.name != "postseal" for thread in threading.enumerate()))
+            until(lambda: not new_threads())
             assert (await commands.status(command)).state == "pending"
 
     asyncio.run(cancel_wait())

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from hostile import answer, between, listening, problem, recording
-from plane import Opened, Plane, beat, program, run_program, send, set_url
+from plane import NewThreads, Opened, Plane, beat, program, run_program, send, set_url
 
 from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, background, batches, http
 from postseal.device.http import Backoff
@@ -154,7 +154,9 @@ def test_shutdown_deadline_leaves_the_backlog_in_the_outbox(
     assert plane.cursor("sensor") == (1, 1)
 
 
-def test_shutdown_does_not_wait_for_a_dns_lookup(device: Device, monkeypatch: pytest.MonkeyPatch):
+def test_shutdown_does_not_wait_for_a_dns_lookup(
+    device: Device, new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch
+):
     """The lookup cannot be aborted. It finishes later without touching the closed device."""
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     looks, may_end = threading.Event(), threading.Event()
@@ -169,7 +171,7 @@ def test_shutdown_does_not_wait_for_a_dns_lookup(device: Device, monkeypatch: py
         with device.connected():
             send(device, 1)
             assert looks.wait(60)
-        [left] = [thread for thread in threading.enumerate() if thread.name == "postseal"]
+        [left] = new_threads()
     may_end.set()
     left.join(60)
     assert not left.is_alive()
@@ -420,11 +422,10 @@ def test_a_receiver_that_uses_up_its_grace_period_leaves_time_for_the_upload(
 
 @pytest.mark.parametrize("handler", [None, print])
 def test_an_interrupted_shutdown_ends_all_threads(
-    device: Device, silent_requests: list[bytes], monkeypatch: pytest.MonkeyPatch, handler: Any
+    device: Device, silent_requests: list[bytes], new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch, handler: Any
 ):
     """Regression: after Ctrl-C, the sender ran on, and the device stayed in its shutdown."""
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 60.0)
-    before = set(threading.enumerate())
 
     def interrupt() -> None:
         until(lambda: device._store.is_stopping)
@@ -433,5 +434,5 @@ def test_an_interrupted_shutdown_ends_all_threads(
     with ThreadPoolExecutor() as threads, suppress(KeyboardInterrupt), device.connected(handler):
         until(lambda: len(silent_requests) == 1 + bool(handler))
         threads.submit(interrupt)
-    until(lambda: all(thread in before or thread.name != "postseal" for thread in threading.enumerate()))
+    until(lambda: not new_threads())
     assert not device._store.is_stopping

@@ -3,14 +3,13 @@
 import asyncio
 import re
 import socket
-import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from hostile import answer, between, forward, listening, read_request
-from plane import PROJECT, Plane, beat, run_program, send
+from plane import PROJECT, NewThreads, Plane, beat, run_program, send
 
 from fleet import issue
 from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable
@@ -179,7 +178,9 @@ def test_a_claim_that_arrives_after_its_retry_does_not_fence_the_reader(plane: P
 
 
 @pytest.mark.parametrize("is_long_poll", [True, False])
-def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(monkeypatch: pytest.MonkeyPatch, is_long_poll: bool):
+def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(
+    new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch, is_long_poll: bool
+):
     monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600)
     held: list[socket.socket] = []
 
@@ -196,7 +197,7 @@ def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(monkeypatch: p
             await asyncio.wait([call])
             if not is_long_poll:
                 held[0].sendall(TIMEOUT)
-            await until_async(lambda: all(thread.name != "postseal" for thread in threading.enumerate()))
+            await until_async(lambda: not new_threads())
             assert transport.closed.is_set() == is_long_poll
             assert commands.blocking._transports == commands.blocking._idle == ([] if is_long_poll else [transport])
             if is_long_poll:

@@ -18,7 +18,7 @@ from unittest.mock import Mock
 
 import pytest
 from hostile import between, forward, listening, read_request
-from plane import Opened, Plane, run_program, send, set_url
+from plane import NewThreads, Opened, Plane, run_program, send, set_url
 from several_projects import FORBIDDEN, PROJECTS, projects_in
 
 from postseal.delivery.destinations import DestinationChange, change_destination
@@ -568,14 +568,14 @@ def test_an_interrupted_receive_ends_its_upload(
     assert (hanging_upload.has_ended, FileLock(device._home.root / "syncing").is_held()) == (False, False)
 
 
-def test_a_connection_can_be_entered_again(plane: Plane, device: Device):
+def test_a_connection_can_be_entered_again(plane: Plane, device: Device, new_threads: NewThreads):
     connection = device.connected()
     with connection, connection:
         send(device, 1, project="apollo")
     with connection:
         send(device, 2, project="apollo")
         until(lambda: plane.cursor("sensor") == (2, 2))
-    assert not [thread for thread in threading.enumerate() if thread.name == "postseal"]
+    assert not new_threads()
 
 
 WITHOUT_DESCRIPTORS = f"""
