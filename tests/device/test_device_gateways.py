@@ -174,11 +174,14 @@ own_device.run(["receive", "--exec", "true", "--wait", "30", "--home", {str(home
 
 def test_an_application_that_exits_on_sigterm_supersedes_its_long_poll(plane: Plane, home: Path):
     code = f"""
-import signal, sys, time
+import signal, sys, threading, time
 from postseal.device import Device, background, claims
+is_inside, post = threading.Event(), claims.Claims.post  # The signal must not arrive while the block is entered.
+claims.Claims.post = lambda *arguments, **options: is_inside.wait() and post(*arguments, **options)
 claims.STOP_WAIT_S = background.SHUTDOWN_GRACE_S = 600.0
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 with Device({str(home)!r}) as device, device.connected(print):
+    is_inside.set()
     while True:
         time.sleep(0.05)
 """
