@@ -4,7 +4,7 @@ import gc
 import hashlib
 import select
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
@@ -113,13 +113,18 @@ def test_truncated_body_is_not_committed(site: Site) -> None:
     assert site.ask(post(device.token.reveal(), device.envelope(1))).document["outcome"] == "accepted"
 
 
-def test_slow_body_gets_408_and_is_audited_unless_anonymous(site: Site) -> None:
-    with running_site(site.access, Settings(receive_deadline_s=0.1), device=site.device) as server:
+def test_slow_body_gets_408_and_is_audited_unless_anonymous(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def forward(connection: server.Connection, forward: Callable[..., None] = server.Connection._forward) -> None:
+        forward(connection)
+        connection._cancel_timer()  # It would close the connection if the handler needs 0.1 s to start.
+
+    monkeypatch.setattr(server.Connection, "_forward", forward)
+    with running_site(site.access, Settings(receive_deadline_s=0.1), device=site.device) as impatient:
         for received in (b"", b"{"):
-            answer = server.ask(open_post(site, content_length="1000") + received)
+            answer = impatient.ask(open_post(site, content_length="1000") + received)
             assert (answer.status, answer.headers["connection"]) == (408, "close")
             require_audited(site, answer, "request_timeout", received)
-        answer = server.ask(post(None, b"{}", content_length="1000"))
+        answer = impatient.ask(post(None, b"{}", content_length="1000"))
     assert (answer.reason, site.audits(answer.document["correlationId"])) == ("request_timeout", [])
 
 

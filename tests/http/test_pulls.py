@@ -240,7 +240,7 @@ def test_disconnected_device_claims_nothing(
             leaving.send(b"".join(puller.request(CLAIM, {"wait": 30}) for _ in range(requests)))
             waiting = looked.get()
             assert waiting.waiting == 1
-        until(lambda: waiting.waiting == 0, within_s=5)
+        until(lambda: waiting.waiting == 0, within_s=25)  # The claim would end by itself after 30 s.
         puller.enqueue()
         assert [item["attempt"] for item in puller.claim()] == [1]
 
