@@ -215,6 +215,20 @@ def test_the_refusals_of_pgbouncer_get_advice(shared_access: Access, refusal: st
     assert advice in explain_connect_error(shared_access.of(Part.ADMIN), psycopg.OperationalError(refusal))
 
 
+@pytest.mark.parametrize(
+    ("failure", "advice"),
+    [
+        ("SSL error: certificate verify failed", "has not expired"),
+        ('server certificate for "a" (and 1 other name) does not match host name "b"', "Use a host name"),
+        ('root certificate file "a" does not exist\nEither provide the file', "Set `sslrootcert`"),
+        ('could not read root certificate file "a": no certificate or crl found', "Set `sslrootcert`"),
+        ("server does not support SSL, but SSL was required", "Turn on TLS"),
+    ],
+)
+def test_the_tls_errors_of_libpq_get_advice(failure: str, advice: str):
+    assert advice in explain_connect_error("host=b", psycopg.OperationalError(failure))
+
+
 @pytest.mark.anyio
 @pytest.mark.parametrize("mode", [0o640, 0o604])
 async def test_a_roles_file_that_libpq_ignores_is_named_as_the_cause(

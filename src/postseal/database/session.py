@@ -77,6 +77,12 @@ CONNECT_ADVICE: Final = {
     SERVER_FULL: "Close other sessions, or raise the connection limit",
     "statement pooling mode": "Set PgBouncer's pool_mode to transaction",
     "is a standby": "Check that `database_url` includes the primary",
+    "certificate verify failed": (
+        "Check this machine's clock, that the server's certificate has not expired, and that `sslrootcert` has its CA"
+    ),
+    "does not match host name": "Use a host name from the certificate in `database_url`, or replace the certificate",
+    "root certificate file": "Set `sslrootcert` in `database_url` to a readable PEM file with the server's CA",
+    "server does not support SSL": "Turn on TLS in the server, or check the host and `sslmode` in `database_url`",
 }
 """By a pattern in the message, because libpq reports a failed login without an SQLSTATE."""
 WRONG_PASSWORD = "password retrieved from file|no password supplied|(password|SASL) authentication failed"  # noqa: S105
