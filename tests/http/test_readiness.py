@@ -659,6 +659,7 @@ async def test_a_changed_cause_is_logged_again_after_a_pause(monkeypatch: pytest
             with pytest.raises(Unavailable, match="see `not_ready`"):
                 await readiness.require()
     assert [line["connection"] for line in logged] == ["starting", "password", "mode"]
+    assert {line["why"] for line in logged} == {"cannot connect to the database"}  # The line must not refer to itself.
 
 
 @pytest.mark.anyio

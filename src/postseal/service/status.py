@@ -501,7 +501,8 @@ class Readiness:
         has_new_cause = cause not in (None, self._logged_cause) and began_s - self._logged_s >= LOG_EVERY_S
         if self._fault and (self._fault != before or has_new_cause):
             self._logged_cause, self._logged_s = cause, began_s
-            _log.warning("not_ready", why=self._fault, connection=cause)
+            why = "cannot connect to the database" if self._fault == CANNOT_CONNECT else self._fault
+            _log.warning("not_ready", why=why, connection=cause)
         elif before and not self._fault:
             _log.info("ready_again")
         # A slow probe's result is not cached, because the database may have recovered since the probe began.
