@@ -35,7 +35,7 @@ from postseal.delivery.push.http import classify_error
 from postseal.errors import StartupError
 from postseal.limits import LoopShare, _steps
 from postseal.rules.delivery import AttemptResult, Code
-from until import LoopClock, until_async
+from until import LoopClock, until, until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -71,6 +71,47 @@ async def test_a_demand_for_a_client_certificate_is_explained(authority: Authori
                 while client.recv(65_536):
                     pass
 
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        pushing = push(f"https://127.0.0.1:{listener.getsockname()[1]}/", ca_file=authority.file)
+        result, _ = await asyncio.gather(pushing, asyncio.to_thread(refuse, listener))
+    assert result.code is Code.TLS_FAILED
+    assert "client certificate" in str(result.advice)
+
+
+async def test_a_reset_after_the_handshake_does_not_hide_the_demand_for_a_client_certificate(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch
+):
+    """If the receiver's reset came before the request, the write failed and the alert was never read."""
+    tls = authority.serving("IP:127.0.0.1")
+    tls.verify_mode = ssl.CERT_REQUIRED
+    request, is_requesting, has_reacted = connections.Connection.request, threading.Event(), threading.Event()
+
+    async def request_late(connection: connections.Connection, data: bytes) -> connections.Response:
+        is_requesting.set()
+        assert has_reacted.wait(60)  # Blocks the event loop, like a process that loses the processor.
+        return await request(connection, data)
+
+    def refuse(listener: socket.socket) -> None:
+        with tls.wrap_socket(listener.accept()[0], server_side=True, do_handshake_on_connect=False) as client:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, connections._RESET_ON_CLOSE)
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            client.settimeout(0)
+
+            def has_refused() -> bool:
+                was_requesting = is_requesting.is_set()
+                try:
+                    client.do_handshake()
+                except ssl.SSLWantReadError:
+                    if was_requesting:
+                        has_reacted.set()
+                except ssl.SSLError:
+                    return True
+                return False
+
+            until(has_refused)
+        has_reacted.set()
+
+    monkeypatch.setattr(connections.Connection, "request", request_late)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         pushing = push(f"https://127.0.0.1:{listener.getsockname()[1]}/", ca_file=authority.file)
         result, _ = await asyncio.gather(pushing, asyncio.to_thread(refuse, listener))

@@ -197,7 +197,10 @@ class Layer(asyncio.Protocol, asyncio.Transport):
                 pass
         self._is_established = True
         self._allowance, self._record_cost = MAX_CONTROL_BYTES, 0
-        self._decrypt()  # Reads the records that followed the handshake, and sends its last message.
+        # The last message of TLS 1.3 waits for the first write. If it went first, a receiver that refuses it could
+        # reset the connection before that write, and a failed write closes the socket with the alert unread.
+        if self._received.pending or self._admitted.pending:
+            self._decrypt()  # Reads the records that followed the handshake.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Become the transport of the protocol."""
