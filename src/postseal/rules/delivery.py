@@ -59,7 +59,10 @@ ADVICE: Final[dict[str, str]] = {
     Code.STATUS_5XX: "the receiver failed: see its own log",
     Code.RATE_LIMITED: "the receiver is limiting requests: try again later",
     Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination",
-    Code.ANSWER_INVALID: "the response is not valid HTTP: check the URL and the receiver's log",
+    Code.ANSWER_INVALID: (
+        "the connection closed without a complete response, or the response is malformed: "
+        "check the URL and the receiver's log"
+    ),
     Code.ANSWER_TOO_LARGE: "the response is too large: check that the URL is the receiver's",
     Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
     Code.DEFERRED: "the device postponed the command: see its own log",

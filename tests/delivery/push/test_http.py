@@ -36,7 +36,7 @@ from postseal.delivery.push import connections, http
 from postseal.delivery.push.connections import _ResponseReader
 from postseal.delivery.push.http import MAX_RETRY_AFTER_S, PushRequest, classify_error
 from postseal.delivery.push.secrets import Verifier, for_receiver
-from postseal.rules.delivery import MAX_REFUNDED_RETRIES, AttemptResult, Backoff, Code, Verdict, decide
+from postseal.rules.delivery import ADVICE, MAX_REFUNDED_RETRIES, AttemptResult, Backoff, Code, Verdict, decide
 from postseal.rules.flow import Flow, Pause
 from until import LoopClock
 
@@ -239,6 +239,12 @@ async def test_a_receiver_cannot_flood_the_log_with_dates():
         with capture_logs() as logged:
             assert not any([(await sender.send(to(receiver.url))).ours for _ in scripts])
     assert ["60 minutes ahead" in line["advice"] for line in logged] == [True]
+
+
+async def test_a_close_without_a_response_is_not_described_as_invalid_http():
+    async with receiving(close_after()) as receiver:
+        result = await push(receiver.url)
+    assert (result.advice or ADVICE[str(result.code)]).startswith("the connection closed without")
 
 
 @pytest.mark.parametrize("script", [*GARBAGE, close_after(), close_after(b"HTTP/1.1 200 OK\r\nContent-Le")])
