@@ -4,6 +4,8 @@ import os
 import ssl
 from pathlib import Path
 
+MAX_CERT_FILE_BYTES = 16 * 2**20
+
 
 def create_client_context() -> ssl.SSLContext:
     """Return a context that verifies the chain, the dates and the host name. Its rules are the same on every Python."""
@@ -16,10 +18,14 @@ def create_client_context() -> ssl.SSLContext:
 
 
 def advise_on_cert_file() -> str | None:
-    """Return a remedy if SSL_CERT_FILE names an unreadable file, which OpenSSL silently ignores."""
+    """Return a remedy if SSL_CERT_FILE names an unusable file, which OpenSSL silently ignores."""
     if path := os.environ.get("SSL_CERT_FILE"):
         try:
-            Path(path).open("rb").close()
+            with Path(path).open("rb") as file:
+                markers = file.read(MAX_CERT_FILE_BYTES).count(b" CERTIFICATE-----")
         except OSError as error:
             return f"check SSL_CERT_FILE, because {path} cannot be read ({error.strerror})"
+        # OpenSSL drops the whole file if one BEGIN has no END. Parsing the certificates would block an event loop.
+        if not markers or markers % 2:
+            return f"check SSL_CERT_FILE, because {path} has no usable certificate (it is empty, truncated or not PEM)"
     return None

@@ -708,6 +708,7 @@ def test_tls_is_verified_before_anything_is_sent(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_right: bool
 ):
     authority, requests = make_authority(tmp_path), list[bytes]()
+    monkeypatch.delenv("SSL_CERT_FILE")
     with calling(recording(requests, answer("200 OK", b"{}")), authority.serving(name)) as client:
         with pytest.raises(Unreachable, match=r"certificate is not valid.*SSL_CERT_FILE to a PEM file"):
             client.get("/")

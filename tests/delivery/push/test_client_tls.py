@@ -179,6 +179,21 @@ async def test_an_unreadable_ssl_cert_file_is_named(name: str, tmp_path: Path, m
         assert f"SSL_CERT_FILE, because {tmp_path / name} cannot be read" in message
 
 
+@pytest.mark.parametrize("content", ["", "text", "{cut}", "{whole}{cut}", "{whole}", "# text\n{whole}{whole}"])
+async def test_an_ssl_cert_file_is_named_if_openssl_loads_no_certificate_from_it(
+    content: str, authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    whole, file = authority.file.read_text(), tmp_path / "trusted.pem"
+    file.write_text(content.format(whole=whole, cut=whole[:100]))
+    monkeypatch.setenv("SSL_CERT_FILE", str(file))
+    is_usable = await is_accepted(device, authority.serving("IP:127.0.0.1"))
+    assert is_usable == content.endswith("{whole}")
+    error = ssl.SSLCertVerificationError()
+    error.verify_message = "unable to get local issuer certificate"
+    for message in (network_error("a.example", error, is_connected=False).advice, broker.describe(error)):
+        assert (f"{file} has no usable certificate" in message) != is_usable
+
+
 async def test_a_failed_tls_setup_counts_as_unreadable_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("SSLKEYLOGFILE", str(tmp_path / "missing" / "keys.log"))
     with pytest.raises(KeysUnreadable, match="FileNotFoundError"):
