@@ -1,6 +1,7 @@
 """The effects and the text and JSON output of commands, on a real database."""
 
 import asyncio
+import json
 import os
 import pwd
 import stat
@@ -132,7 +133,9 @@ def test_key_file_is_kept_when_the_enrolment_outcome_is_unknown(
     assert "The outcome is unknown" in why
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert on_database(*words, tmp_path / "another.pem", "--json").document["device"] == "d1"
-    assert on_database(*words, tmp_path / "third.pem", "--add-key", "--json").document["device"] == "d1"
+    added = on_database(*words, tmp_path / "third.pem", "--add-key", "--json")
+    assert (added.code, json.loads(added.out)["device"]) == (0, "d1")
+    assert "stay valid, unless the projects change" in added.err
 
 
 def test_failed_enrolment_removes_the_key_file(on_database: Cli, access: Access, tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ def enroll(
             invitation = await invite_device(operator, NewInvitation(device, project, account, add_key))
             keyid = ed25519.thumbprint(public_key)
             proof = sign_proof(seed, code=invitation.code, device=device, keyid=keyid, tenant=tenant)
-            return await enrol(
+            enrolled = await enrol(
                 database,
                 tenant=tenant,
                 code=invitation.code,
@@ -65,6 +65,9 @@ def enroll(
                 max_pending=session.settings.max_pending,
                 overlap_s=session.settings.rotation_overlap_s,
             )
+        for warning in sorted(operator.warnings):
+            say(f"warning: {warning}")
+        return enrolled
 
     with explaining_interruption(lambda: say(advice) if advice else None):
         enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
