@@ -134,6 +134,18 @@ def test_one_signal_ends_the_checks_at_startup(access: Access, tmp_path: Path, c
             assert (process.wait(DEADLINE_S), err.rest()) == (143, [])
 
 
+def test_one_signal_ends_a_migration_and_says_to_repeat_it(access: Access) -> None:
+    """Regression: the migration went on, and the command exited as if it had been cancelled."""
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("LOCK schema_migrations")
+        with started("migrate", **on(access)) as (process, _, err):
+            until(lambda: owner.execute(BLOCKED_BY_ME).rowcount)
+            process.terminate()
+            assert process.wait(DEADLINE_S) == 143
+            [line] = err.rest()
+    assert "outcome is unknown. Repeat the command with the same options" in line
+
+
 def test_an_interrupted_enrolment_names_its_key_file(
     on_database: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,9 @@ WENT_BACK = (
     "This message is also expected after a major upgrade of PostgreSQL, which loses nothing."
 )
 UP_TO_DATE = "the database is up to date"
+MIGRATION_INTERRUPTED = (
+    "The migration was interrupted, and its outcome is unknown. Repeat the command with the same options."
+)
 RESTORE_INTERRUPTED = (
     "The restore was interrupted, and its outcome is unknown. Repeat the command. "
     "If the database was unused before and is now not empty, this restore has committed."
@@ -334,7 +337,10 @@ def migrate(
         _print_plan(session)
         return
     key_file = deployment_key_file(session.settings)
-    with session.access(creates=True, as_owner=True) as access:
+    with (
+        explaining_interruption(partial(say, MIGRATION_INTERRUPTED)),
+        session.access(creates=True, as_owner=True) as access,
+    ):
         make_data_folder(home_of(session.settings))
         for file in (access.passfile, key_file):
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -76,8 +76,8 @@ class Access:
         return conninfo_for(self.owner, user=f"{self.prefix}_{part}", passfile=str(self.passfile))
 
     def migrate(self, *, new_passwords: bool = False) -> list[Migration]:
-        """Apply the pending migrations as the owner, and return them."""
-        with connect_at_startup(self.owner) as connection:
+        """Apply the pending migrations as the owner, and return them. A deferred signal ends the migration."""
+        with connect_at_startup(self.owner) as connection, limiting_wait(connection, has_deadline=False):
             return migrate(
                 connection, self.prefix, self.passfile, new_passwords=new_passwords, embedded=self.disk is not None
             )
@@ -222,15 +222,15 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
 
 
 @contextmanager
-def limiting_wait(connection: psycopg.Connection) -> Generator[None]:
-    """End a block of short queries on a deferred signal, or with StartupError after DATABASE_DEADLINE_S."""
+def limiting_wait(connection: psycopg.Connection, *, has_deadline: bool = True) -> Generator[None]:
+    """End a block of queries on a deferred signal, or with StartupError after DATABASE_DEADLINE_S if `has_deadline`."""
     deadline_s, stop, cut = time.monotonic() + DATABASE_DEADLINE_S, threading.Event(), threading.Event()
     duplicate = socket.socket(fileno=os.dup(connection.fileno()))  # libpq closes the original after a failure.
 
     def watch() -> None:
         with duplicate, suppress(OSError):
             with suppress(SystemExit):  # After a signal, the caller's thread does the exit.
-                while time.monotonic() < deadline_s:
+                while not has_deadline or time.monotonic() < deadline_s:
                     if stop.wait(SIGNAL_POLL_S):
                         return
                     exit_if_signalled()
