@@ -615,7 +615,9 @@ async def test_the_status_reports_alerts_that_cannot_be_signed(watched: Watched,
     await watched.evaluate(CLONE)
     assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
     watched.execute("UPDATE alert_entries SET fired_at = fired_at - interval '1 hour'")
-    assert "signing key" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+    problem = str((await alerts.show_alert_status(watched.operator, Request())).problem)
+    assert "signing key" in problem
+    assert "check that `serve` runs" in problem  # A worker neither evaluates nor enqueues alerts.
 
 
 async def test_the_status_names_the_rules_that_failed(watched: Watched, monkeypatch: pytest.MonkeyPatch):

@@ -740,8 +740,8 @@ async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
         status.problem = "the destination is disabled or failing: see `postseal destination list`"
     elif await operator.execute(FIND_OVERDUE):
         status.problem = (
-            "alerts have waited for over 5 minutes: check that a worker runs, that it has the file of the tenant's "
-            "signing key, and that the destination is not full. A running worker logs `alerts_not_pushed`"
+            "alerts have waited for over 5 minutes: check that `serve` runs, that it has the file of the tenant's "
+            "signing key, and that the destination is not full. See `alerts_not_pushed` in the log of `serve`"
         )
     return status
 
