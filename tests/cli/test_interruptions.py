@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, LiteralString
 from unittest.mock import Mock
 
 import psycopg
@@ -134,10 +134,11 @@ def test_one_signal_ends_the_checks_at_startup(access: Access, tmp_path: Path, c
             assert (process.wait(DEADLINE_S), err.rest()) == (143, [])
 
 
-def test_one_signal_ends_a_migration_and_says_to_repeat_it(access: Access) -> None:
+@pytest.mark.parametrize("table", ["schema_migrations", "deployment_key"])
+def test_one_signal_ends_a_migration_and_says_to_repeat_it(access: Access, table: LiteralString) -> None:
     """Regression: the migration went on, and the command exited as if it had been cancelled."""
     with as_owner(access) as owner, owner.transaction():
-        owner.execute("LOCK schema_migrations")
+        owner.execute(f"LOCK {table}")
         with started("migrate", **on(access)) as (process, _, err):
             until(lambda: owner.execute(BLOCKED_BY_ME).rowcount)
             process.terminate()

@@ -345,7 +345,7 @@ def migrate(
         for file in (access.passfile, key_file):
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         applied = [migration.name for migration in access.migrate(new_passwords=new_passwords)]
-        with connect_at_startup(access.owner) as connection:
+        with connect_at_startup(access.owner) as connection, limiting_wait(connection, has_deadline=False):
             is_embedded = access.disk is not None
             removed = reset_role_settings(connection, access.prefix, embedded=is_embedded) if new_passwords else []
             grants = restore_grants(connection, access.prefix)
@@ -418,6 +418,6 @@ def _prepare_key(file: Path, access: Access, account: str, *, is_new: bool) -> N
     from postseal.delivery.push.secrets import load_deployment_key
 
     replacement = load_deployment_key(file, make=True).fingerprint if is_new else None
-    with connect_at_startup(access.owner) as owner:
+    with connect_at_startup(access.owner) as owner, limiting_wait(owner, has_deadline=False):
         fingerprint = migrate_fingerprint(owner, access.prefix, account, replacement=replacement)
     load_deployment_key(file, make=True, fingerprint=fingerprint)
