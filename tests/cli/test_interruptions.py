@@ -73,6 +73,12 @@ def test_a_failed_output_reports_an_unseen_secret(commands: Cli, tmp_path: Path,
         assert ("secret" in line, "ps_" in line, "do not repeat" in line) == (True, False, False)
 
 
+def test_a_failed_warning_does_not_lose_the_credential_of_an_enrolment(commands: Cli, tmp_path: Path) -> None:
+    enroll = ["device", "enroll", "acme", "d1", "--project", "apollo", "--generate", "--add-key", "--key-out"]
+    command = ["sh", "-c", 'exec "$@" 2>/dev/full', "-", POSTSEAL, *enroll, tmp_path / "key"]
+    assert "ps_" in subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, timeout=DEADLINE_S).stdout
+
+
 @contextmanager
 def blocked(*words: str) -> Iterator[subprocess.Popen[str]]:
     """Run a command whose stdout is a full pipe."""

@@ -42,7 +42,7 @@ def enroll(
         raise BadParameter("Add --generate to create the key on this machine, or use `device invite`.")
     seed = ed25519.generate()
     public_key = ed25519.public_key(seed)
-    advice = ""
+    advice, warnings = "", set[str]()
 
     async def flow(database: Database) -> Enrolled:
         nonlocal advice
@@ -55,7 +55,8 @@ def enroll(
             invitation = await invite_device(operator, NewInvitation(device, project, account, add_key))
             keyid = ed25519.thumbprint(public_key)
             proof = sign_proof(seed, code=invitation.code, device=device, keyid=keyid, tenant=tenant)
-            enrolled = await enrol(
+            warnings.update(operator.warnings)
+            return await enrol(
                 database,
                 tenant=tenant,
                 code=invitation.code,
@@ -65,9 +66,6 @@ def enroll(
                 max_pending=session.settings.max_pending,
                 overlap_s=session.settings.rotation_overlap_s,
             )
-        for warning in sorted(operator.warnings):
-            say(f"warning: {warning}")
-        return enrolled
 
     with explaining_interruption(lambda: say(advice) if advice else None):
         enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
@@ -75,6 +73,8 @@ def enroll(
         advice = describe_change(enrolled, has_secret=True)
         with output_errors(advice):
             session.print(enrolled)
+    for warning in sorted(warnings):  # These come last, so that a failing stderr cannot lose the credential.
+        say(f"warning: {warning}")
 
 
 @contextmanager
