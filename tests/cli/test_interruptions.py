@@ -153,6 +153,19 @@ def test_one_signal_ends_a_migration_and_says_to_repeat_it(access: Access, table
     assert "outcome is unknown. Repeat the command with the same options" in line
 
 
+@pytest.mark.parametrize(("words", "module"), [(["migrate"], "psycopg"), (["device", "status"], "postseal.device")])
+def test_ctrl_c_during_the_imports_prints_no_traceback(words: list[str], module: str) -> None:
+    program = f"""
+import signal, sys
+from postseal.cli import main
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores the signal.
+sys.addaudithook(lambda event, names: event == "import" and names[0] == {module!r} and signal.raise_signal(2))
+main()
+"""
+    ran = subprocess.run([sys.executable, "-c", program, *words, "--help"], capture_output=True, text=True, check=False)
+    assert (ran.returncode, ran.stderr) == (130, "")
+
+
 def test_an_interrupted_enrolment_names_its_key_file(
     on_database: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -158,6 +158,8 @@ def _loading() -> Generator[None]:
     sys.modules.setdefault("rich", None)  # pyright: ignore[reportArgumentType] - None makes the import fail
     try:
         yield
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)
     finally:
         if sys.modules.get("rich") is None:
             del sys.modules["rich"]
