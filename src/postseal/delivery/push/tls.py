@@ -197,8 +197,8 @@ class Layer(asyncio.Protocol, asyncio.Transport):
                 pass
         self._is_established = True
         self._allowance, self._record_cost = MAX_CONTROL_BYTES, 0
-        # The last message of TLS 1.3 waits for the first write. If it went first, a receiver that refuses it could
-        # reset the connection before that write, and a failed write closes the socket with the alert unread.
+        # In TLS 1.3, our last handshake message is sent with the request. Otherwise a receiver could refuse the message
+        # and reset the connection between the two writes. The second write would fail, and we would miss the alert.
         if self._received.pending or self._admitted.pending:
             self._decrypt()  # Reads the records that followed the handshake.
 
