@@ -59,10 +59,11 @@ async def test_a_custom_verifiers_credential_needs_no_row(
     await operator.transact(Operator.audit, "test")
 
 
-async def test_a_revocation_between_two_steps_says_that_the_change_is_partial(
-    operator: Operator, access: Access
+@pytest.mark.parametrize("atomic", [False, True])
+async def test_a_revocation_between_two_steps_says_whether_the_change_is_partial(
+    operator: Operator, access: Access, atomic: bool
 ) -> None:
-    @operation("POST", atomic=False)
+    @operation("POST", atomic=atomic)
     async def bulk(operator: Operator, _: Request) -> None:
         await operator.transact(Operator.audit, "first")
         with as_owner(access) as owner:
@@ -71,11 +72,12 @@ async def test_a_revocation_between_two_steps_says_that_the_change_is_partial(
 
     enrol(access)
     operator.credential_id = str(issue(access, "acme", None, ["apollo"], "operator").credential_id)
-    with pytest.raises(Refused, match=r"unauthenticated.*partly done"):
+    with pytest.raises(Refused, match="unauthenticated") as refused:
         await bulk(operator, Request())
+    assert ("partly done" in str(refused.value)) != atomic
     with as_owner(access) as owner:
         actions = {action for (action,) in owner.execute("SELECT action FROM audit_events")}
-    assert actions & {"first", "second"} == {"first"}
+    assert actions & {"first", "second"} == (set() if atomic else {"first"})
 
 
 async def test_a_write_without_an_audit_event_is_rolled_back(database: Database, access: Access) -> None:

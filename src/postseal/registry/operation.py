@@ -321,6 +321,8 @@ class Operator:
         """The credential that must still be valid when a change commits."""
         self.operation_name = ""
         """The running operation. Readiness counts failures by this name, because a step's name is not unique."""
+        self.is_atomic = True
+        """Whether a failure undoes all changes of the running operation."""
         self.audited: list[str] = []
         """The actions that the current transaction has written to the audit log."""
         self.warnings: set[str] = set()
@@ -420,8 +422,8 @@ class Operator:
             return
         cursor = await self.connection.execute(LOCK_CREDENTIAL, (self.credential_uuid, self.tenant_filter))
         if await cursor.fetchone() == (False,):
-            why = "the credential has just expired or was revoked: use a valid one. A bulk change may be partly done"
-            raise Refused(Reason.UNAUTHENTICATED, why)
+            why = "the credential has just expired or was revoked: use a valid one"
+            raise Refused(Reason.UNAUTHENTICATED, why if self.is_atomic else f"{why}. The change may be partly done")
 
     async def execute(self, query: LiteralString, request: Request | None = None, /, **values: Any) -> int:
         """Run a statement and return its row count.
@@ -614,6 +616,7 @@ class Operation(Generic[In, Out]):
         operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
         if not self.atomic:
             await operator.transact(self._begin, request, nonce)
+            operator.is_atomic = False
             # The request now holds no connection, so the tenant's limit on connections does not slow it down.
             if operator.tenant_filter:
                 await share_of(operator.tenant_filter).begin()
