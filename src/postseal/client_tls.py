@@ -26,6 +26,7 @@ def advise_on_cert_file() -> str | None:
         except OSError as error:
             return f"check SSL_CERT_FILE, because {path} cannot be read ({error.strerror})"
         # OpenSSL drops the whole file if one BEGIN has no END. Parsing the certificates would block an event loop.
-        if not markers or markers % 2:
+        # An empty file is intended if the certificates are in SSL_CERT_DIR.
+        if markers % 2 or not (markers or os.environ.get("SSL_CERT_DIR")):
             return f"check SSL_CERT_FILE, because {path} has no usable certificate (it is empty, truncated or not PEM)"
     return None

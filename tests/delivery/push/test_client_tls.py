@@ -186,12 +186,21 @@ async def test_an_ssl_cert_file_is_named_if_openssl_loads_no_certificate_from_it
     whole, file = authority.file.read_text(), tmp_path / "trusted.pem"
     file.write_text(content.format(whole=whole, cut=whole[:100]))
     monkeypatch.setenv("SSL_CERT_FILE", str(file))
+    monkeypatch.delenv("SSL_CERT_DIR", raising=False)
     is_usable = await is_accepted(device, authority.serving("IP:127.0.0.1"))
     assert is_usable == content.endswith("{whole}")
     error = ssl.SSLCertVerificationError()
     error.verify_message = "unable to get local issuer certificate"
     for message in (network_error("a.example", error, is_connected=False).advice, broker.describe(error)):
         assert (f"{file} has no usable certificate" in message) != is_usable
+
+
+def test_an_empty_ssl_cert_file_is_not_blamed_beside_ssl_cert_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    error = ssl.SSLCertVerificationError()
+    error.verify_message = "certificate has expired"
+    assert "no usable certificate" not in broker.describe(error)
 
 
 async def test_a_failed_tls_setup_counts_as_unreadable_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
