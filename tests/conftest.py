@@ -176,7 +176,7 @@ def long_timeouts() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def own_signals() -> Iterator[None]:
-    """A command that runs in this process keeps its handlers, and takes any later signal for its second one."""
+    """Give each test its own count of signals, and restore the handlers that a command in this process has replaced."""
     handlers = {number: signal.getsignal(number) for number in list_stop_signals()}
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("postseal.process._signals", _Signals())

@@ -73,12 +73,12 @@ def test_interrupted_enrolment_can_be_retried_with_the_same_code(
             call(client, *arguments)  # pyright: ignore[reportArgumentType]
         raise Lost
 
-    monkeypatch.setattr(HttpClient, "request", lose)
-    with pytest.raises(Lost):
-        enrol_with(plane, tmp_path / "home", code)
-    with Device(tmp_path / "home") as early, pytest.raises(NotEnrolled, match="postseal device init"):
-        send(early, 1)
-    monkeypatch.undo()
+    with monkeypatch.context() as patched:
+        patched.setattr(HttpClient, "request", lose)
+        with pytest.raises(Lost):
+            enrol_with(plane, tmp_path / "home", code)
+        with Device(tmp_path / "home") as early, pytest.raises(NotEnrolled, match="postseal device init"):
+            send(early, 1)
     enrol_with(plane, tmp_path / "home", code)
     device = opened(tmp_path / "home")
     sent = send(device, 1)
@@ -173,11 +173,11 @@ def test_no_event_is_sent_under_both_names(plane: Plane, home: Path, opened: Ope
 def test_a_lost_answer_keeps_the_old_name(plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
     """The rename is refused while the outcome of pending events is unknown. The code stays usable."""
     sent, code = send(device, 1), plane.invite("second")
-    monkeypatch.setattr(HttpClient, "send", lose)
-    with pytest.raises(Unreachable, match="the answer is lost"):
-        enrol_with(plane, home, code, "second")
-    assert device.status().identity.device == "sensor"
-    monkeypatch.undo()
+    with monkeypatch.context() as patched:
+        patched.setattr(HttpClient, "send", lose)
+        with pytest.raises(Unreachable, match="the answer is lost"):
+            enrol_with(plane, home, code, "second")
+        assert device.status().identity.device == "sensor"
     enrol_with(plane, home, code, "second")
     device.sync()
     assert [list(plane.retained(name)) for name in ("sensor", "second")] == [[1], []]
@@ -414,10 +414,10 @@ def test_pending_events_prevent_a_change_of_tenant(
         send(device, 2)
         return found
 
-    monkeypatch.setattr(enrolment, "_redeem", ask_late)
-    with pytest.raises(DeviceError, match="1 events of tenant"):
-        other.enrol(home, "sensor")
-    monkeypatch.undo()
+    with monkeypatch.context() as patched:
+        patched.setattr(enrolment, "_redeem", ask_late)
+        with pytest.raises(DeviceError, match="1 events of tenant"):
+            other.enrol(home, "sensor")
     assert device.status().identity.tenant == plane.tenant
     device._store.write("DELETE FROM events")
     other.enrol(home, "third")
@@ -432,10 +432,10 @@ def test_credential_recovery_in_flight_does_not_follow_a_change_of_tenant(
 ):
     other = plane.with_tenant()
     plane.query("UPDATE credentials SET expires_at = now() WHERE tenant = %s")
-    monkeypatch.setattr(identity, "earlier_keyids", lambda _: other.enrol(home, "sensor") or [])
-    with pytest.raises(home_module.IdentityChanged):
-        device._workers.session.recover_credential(device._workers.down)
-    monkeypatch.undo()
+    with monkeypatch.context() as patched:
+        patched.setattr(identity, "earlier_keyids", lambda _: other.enrol(home, "sensor") or [])
+        with pytest.raises(home_module.IdentityChanged):
+            device._workers.session.recover_credential(device._workers.down)
     send(device, 1)
     device.sync()
     assert other.numbers("sensor") == [1]

@@ -94,10 +94,10 @@ def test_lost_settlement_does_not_run_the_handler_again(
             raise Unreachable("lost")
         return post(calls, path, *arguments, **options)
 
-    monkeypatch.setattr(HttpClient, "post", lose)
-    with Device(home) as device, pytest.raises(Unreachable):
-        device.receive(kept.append)
-    monkeypatch.undo()
+    with monkeypatch.context() as patched:
+        patched.setattr(HttpClient, "post", lose)
+        with Device(home) as device, pytest.raises(Unreachable):
+            device.receive(kept.append)
     (home / "settlements").unlink()  # A full disk or a crash loses this file.
     plane.make_due()
     assert opened(home).receive(kept.append).duplicates == 2
