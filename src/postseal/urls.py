@@ -1,6 +1,8 @@
 """The URLs of proxies and brokers, which may contain a password."""
 
-from urllib.parse import SplitResult, urlsplit
+import base64
+import os
+from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
 
 def split_server_url(url: str) -> SplitResult:
@@ -14,3 +16,11 @@ def split_server_url(url: str) -> SplitResult:
         raise ValueError("the URL must end with a host and an optional port")
     parts.hostname.encode("idna")  # A lookup would raise the same UnicodeError for an invalid name.
     return parts
+
+
+def format_proxy_login(proxy: SplitResult) -> str:
+    """Return the header line for the URL's login (RFC 7617), or "" without a login. The login need not be UTF-8."""
+    if proxy.username is None:
+        return ""
+    login = unquote_to_bytes(os.fsencode(f"{proxy.username}:{proxy.password or ''}"))
+    return f"Proxy-Authorization: Basic {base64.b64encode(login).decode()}\r\n"

@@ -1,5 +1,6 @@
 """HTTP calls time out and fail uniformly, and only the service sees the credential."""
 
+import os
 import select
 import signal
 import socket
@@ -25,7 +26,7 @@ from certificates import make_authority
 from postseal.consumer.transport import _Client
 from postseal.delivery.push.http import classify_response
 from postseal.device import Device, NotEnrolled, Unreachable, http, system
-from postseal.device.connection import Connection, Offline, _proxy_for
+from postseal.device.connection import Connection, Offline, _proxy_for, network_error
 from postseal.device.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
 from until import WAIT_LIMIT_S, until
@@ -703,6 +704,39 @@ def test_a_demand_for_a_client_certificate_is_named(tmp_path: Path, monkeypatch:
         client.get("/")
 
 
+def test_the_alert_bad_certificate_is_a_demand_for_a_client_certificate():
+    """Caddy sends this alert after a TLS 1.3 handshake."""
+    error = ssl.SSLError()
+    error.reason = "SSLV3_ALERT_BAD_CERTIFICATE"
+    assert "it demands a client certificate" in str(network_error("a.example", error, is_connected=True))
+
+
+@pytest.mark.parametrize(
+    ("scheme", "verify_mode", "cause"),
+    [
+        ("http", ssl.CERT_NONE, "a request of this size"),
+        ("https", ssl.CERT_NONE, "a request of this size"),
+        ("https", ssl.CERT_REQUIRED, "it demands a client certificate"),
+    ],
+)
+def test_a_peer_that_hangs_up_during_an_upload_is_heard(
+    scheme: str, verify_mode: ssl.VerifyMode, cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    authority = make_authority(tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    context = authority.serving("IP:127.0.0.1")
+    context.verify_mode = verify_mode
+
+    def refuse(connection: socket.socket) -> None:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # A reset discards unsent data.
+        with context.wrap_socket(connection, server_side=True) if scheme == "https" else connection as peer:
+            peer.recv(1)
+            peer.sendall(answer("413 X", LOGIN))
+
+    with listening(refuse) as port, closing(client_of(port, scheme)) as client, pytest.raises(Unreachable, match=cause):
+        client.request("POST", "/", bytes(32 << 20), {}, 0)  # The socket buffers cannot hold this body.
+
+
 @pytest.mark.parametrize(("name", "is_right"), [("IP:127.0.0.1", True), ("DNS:other.example.net", False)])
 def test_tls_is_verified_before_anything_is_sent(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_right: bool
@@ -772,6 +806,19 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
                     assert direct.get("/").read(dict[str, int]) == {}
     assert len(requests) == 2  # Repeats would delay each new process by 5 s.
     assert SECRET.encode() not in b"".join(requests)
+
+
+@pytest.mark.parametrize("password", ["%E4", os.fsdecode(b"\xe4")], ids=["encoded", "raw"])
+def test_a_proxy_gets_a_latin_1_password_and_may_report_a_stopped_service(
+    password: str, monkeypatch: pytest.MonkeyPatch
+):
+    requests = list[bytes]()
+    monkeypatch.setenv("no_proxy", "other.example")
+    with listening(recording(requests, answer("503 X"))) as proxy, closing(client_of(1, "https")) as client:
+        monkeypatch.setenv("https_proxy", f"http://u:{password}@127.0.0.1:{proxy}")
+        with pytest.raises(Unreachable, match=r"does not connect to 127.0.0.1:1 \(status 503\).*the service runs"):
+            client.get("/")
+    assert b"Proxy-Authorization: Basic dTrk\r\n" in requests[0]
 
 
 def test_a_session_pauses_while_a_proxy_refuses_the_login(two_addresses: SSLContext, monkeypatch: pytest.MonkeyPatch):

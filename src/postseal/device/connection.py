@@ -1,6 +1,5 @@
 """One persistent HTTP connection: the choice of an address, proxies, TLS, deadlines and aborts from other threads."""
 
-import base64
 import errno
 import http.client
 import math
@@ -20,13 +19,13 @@ from http import HTTPStatus
 from ipaddress import ip_address, ip_network
 from itertools import zip_longest
 from typing import Any, Final
-from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.parse import SplitResult, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
 from postseal.client_tls import advise_on_cert_file, create_client_context
 from postseal.device import system
 from postseal.errors import RETRIES, RequestLost, Unreachable
-from postseal.urls import split_server_url
+from postseal.urls import format_proxy_login, split_server_url
 
 CONNECT_TIMEOUT_S: Final = 10.0
 NEXT_ADDRESS_S: Final = 0.25  # How long one address has in a race before the next one is tried as well.
@@ -41,6 +40,7 @@ HANDSHAKE_POLL_S: Final = 0.02
 WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_INTERIM_RESPONSES: Final = 100
+CLIENT_CERTIFICATE_ALERTS: Final = ("TLSV13_ALERT_CERTIFICATE_REQUIRED", "SSLV3_ALERT_BAD_CERTIFICATE")
 TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other subclasses report a broken connection.
 NOT_TLS_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
 NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
@@ -435,14 +435,11 @@ class Connection:
             raise _proxy_error(problem) from None
 
     def _open_tunnel(self, proxy: SplitResult, target: str) -> socket.socket:
-        request = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
-        if proxy.username is not None:
-            login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}".encode()
-            request.append(f"Proxy-Authorization: Basic {base64.b64encode(login).decode('ascii')}")
+        request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{format_proxy_login(proxy)}\r\n"
         try:
             sock = self._open_socket(proxy.hostname or "", proxy.port or http.client.HTTP_PORT)
             with self.deadline(HANDSHAKE_TIMEOUT_S), _FinalResponse(sock, method="CONNECT") as response:
-                sock.sendall("\r\n".join([*request, "", ""]).encode())
+                sock.sendall(request.encode())
                 response.begin()
                 if response.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
                     remedy = (
@@ -452,7 +449,10 @@ class Connection:
                     problem = f"the proxy {proxy.hostname} cannot be used: it demands a login (status 407)"
                     raise _proxy_error(problem, remedy, LoginRefused)
                 if response.status != HTTPStatus.OK:
-                    raise ConnectionRefusedError(None, f"it does not connect to {target} (status {response.status})")
+                    problem = f"the proxy {proxy.hostname} does not connect to {target} (status {response.status})"
+                    raise _proxy_error(
+                        problem, "check that the service runs at this address, and that the proxy allows it"
+                    )
         except (OSError, http.client.HTTPException) as error:
             if _is_from_this_process(error):
                 raise
@@ -540,7 +540,7 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool, sch
             " For a private CA or a proxy that inspects TLS, set SSL_CERT_FILE to a PEM file with its CA certificate."
             " Otherwise ask an operator to check the service's certificate"
         )
-    elif (reason := getattr(error, "reason", "")) == "TLSV13_ALERT_CERTIFICATE_REQUIRED":
+    elif (reason := getattr(error, "reason", "")) in CLIENT_CERTIFICATE_ALERTS:
         cause, is_connected = "it demands a client certificate", False  # TLS 1.3 reports this after the handshake.
         remedy = "ask an operator to turn that demand off in the gateway, because this client has no certificate"
     elif type(error) is ssl.SSLError and not is_connected:

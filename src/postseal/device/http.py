@@ -3,6 +3,7 @@
 import http.client
 import math
 import random
+import ssl
 import sys
 import threading
 import time
@@ -491,7 +492,8 @@ class HttpClient:
             if sys.platform == "win32":  # See `Connection._open_socket`.
                 opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s + extra_s())
             with self.connection.deadline(usual_s + extra_s(), lambda: usual_s + extra_s()) as on_progress:
-                with suppress(BrokenPipeError):  # An early response may explain why the peer stopped reading.
+                # An early response or a TLS alert may explain why the peer stopped reading.
+                with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
                     opened.request(method, target.path.rstrip("/") + path, body, headers)
                 with opened.getresponse() as response:
                     received_s, body_started_s = system.uptime_s(), time.monotonic()

@@ -5,7 +5,6 @@ connection on unsolicited data. Such data could otherwise be read as the acknowl
 """
 
 import asyncio
-import base64
 import errno
 import fcntl
 import os
@@ -22,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple, Protocol, cast
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 import httptools
 import structlog
@@ -32,7 +31,7 @@ from postseal.delivery.push.addresses import alternate_families
 from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
 from postseal.errors import StartupError
 from postseal.limits import Cache, read_in_slice
-from postseal.urls import split_server_url
+from postseal.urls import format_proxy_login, split_server_url
 
 NO_ROUTE = {
     *(errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT),
@@ -747,7 +746,4 @@ def _parse_proxy(url: str) -> tuple[Origin, str]:
     except ValueError:  # The value may contain a password, so the message does not quote it.
         fix = "Omit any path, and percent-encode the login."
         raise StartupError(f"egress_proxy must be a URL such as http://proxy.example.net:3128. {fix}") from None
-    if parts.username is None:
-        return origin, ""
-    credentials = base64.b64encode(unquote(f"{parts.username}:{parts.password or ''}").encode())
-    return origin, f"Proxy-Authorization: Basic {credentials.decode()}\r\n"
+    return origin, format_proxy_login(parts)
