@@ -1,5 +1,6 @@
 """With the system keyring, the device's home contains no private key."""
 
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,15 +11,17 @@ import pytest
 from keyring.backends.fail import Keyring as NoKeyring
 from keyring.backends.null import Keyring as ForgetfulKeyring
 from keyrings.alt.file import PlaintextKeyring
-from plane import Plane, require_once, send
+from plane import Plane, require_once, run_program, send
 
 from postseal.cli import own_device
 from postseal.device import Device, HomeUnusable, enrolment
-from postseal.device.home import Home
+from postseal.device.home import FileLock, Home
 from postseal.device.identity import KEYRING_SERVICE
 from postseal.device.repair import list_losses
 from postseal.device.store import Store
+from postseal.errors import KeyUnusable
 from postseal.wire.identity import FLEET_CODE_PREFIX
+from until import until
 
 
 @pytest.fixture
@@ -168,3 +171,73 @@ def test_a_boot_script_that_adds_the_option_still_starts_the_application(
     init(plane, Home(home), f"{FLEET_CODE_PREFIX}code", uses_keyring=True)
     assert "are in files" in capsys.readouterr().err
     assert Device.inspect(home).conditions == []
+
+
+def test_a_keyring_that_starts_after_the_device_is_used(kept_home: Path, ring: PlaintextKeyring, tmp_path: Path):
+    code = f"""
+import keyring
+from keyrings.alt.file import PlaintextKeyring
+
+class Daemon(PlaintextKeyring):
+    file_path, is_running = {ring.file_path!r}, False
+
+    @keyring.compat.properties.classproperty
+    def priority(cls):
+        if not cls.is_running:
+            raise RuntimeError
+        return 9
+
+keyring.core.init_backend(keyring.core.recommended)  # This excludes the plain-text backends.
+with Device(home) as device:
+    for Daemon.is_running in (False, True, True):
+        try:
+            send(device, 1)
+            print("sent")
+        except HomeUnusable:
+            print("failed")
+"""
+    output = run_program(kept_home, code, env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)}).split()
+    assert (output[0], output[-1]) == ("failed", "sent")
+
+
+def test_a_send_that_waits_for_the_keyring_says_so_and_holds_no_lock(
+    kept_home: Path, ring: PlaintextKeyring, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    """Regression: an unanswered unlock dialog kept other processes from uploading signed events."""
+    was_locked, get_password = list[bool](), ring.get_password
+
+    def wait_for_notice(service: str, keyid: str) -> str | None:
+        was_locked.append(FileLock(kept_home / "writing").is_held())
+        until(lambda: "waiting for the system's keyring" in caplog.text)
+        return get_password(service, keyid)
+
+    monkeypatch.setattr("postseal.device.identity.KEYRING_NOTICE_S", 0.0)
+    monkeypatch.setattr(ring, "get_password", wait_for_notice)
+    with Device(kept_home) as device:
+        send(device, 1)
+    assert was_locked == [False]
+
+
+def test_a_key_in_another_backend_is_not_called_lost_and_nothing_changes(
+    plane: Plane, kept_home: Path, ring: PlaintextKeyring
+):
+    with Device(kept_home) as device:
+        sent, keyid = send(device, 1), device.status().identity.keyid
+    keyring.set_keyring(ForgetfulKeyring())
+    with Device(kept_home) as device:
+        for action in (lambda: send(device, 2), device.rotate_key):
+            with pytest.raises(KeyUnusable, match=r"keyring\.backends\.null\.Keyring.*may be intact.*D-Bus session"):
+                action()
+        device.sync()
+        keyring.set_keyring(ring)
+        sent |= send(device, 3)
+        device.sync()
+        require_once(plane, device, "sensor", sent)
+        identity = device.status().identity
+        assert (identity.keyid, identity.rotating, device.status().conditions) == (keyid, None, [])
+
+
+@pytest.mark.usefixtures("ring")
+def test_init_names_the_backend(plane: Plane, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    init(plane, Home(tmp_path / "home"), plane.invite("sensor"), uses_keyring=True)
+    assert "keyrings.alt.file.PlaintextKeyring" in capsys.readouterr().err

@@ -19,9 +19,11 @@ import msgspec
 
 from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error, read_file, reraise_interrupt, stamp
 from postseal.device.http import FIRST_EXTENDED_STEP, NEW_CODE, HttpClient, Session
+from postseal.device.logs import log
 from postseal.device.repair import Row, select_all
 from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request, try_each
 from postseal.device.store import Store, retry_repaired
+from postseal.device.system import start_timer
 from postseal.errors import (
     DeviceError,
     HomeUnusable,
@@ -40,6 +42,12 @@ from postseal.wire.identity import PlainCredential, generate_credential, parse_c
 
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
+KEYRING_NOTICE_S: Final = 3.0
+KEYRING_NOTICE: Final = "waiting for the system's keyring. Answer its unlock dialog, or restart its daemon."
+NO_SESSION: Final = (
+    "The key may be intact: under cron or ssh, a process may lack the user's D-Bus session."
+    f" Compare `keyring diagnose` in both places. If the key is lost: {NEW_CODE}"
+)
 NO_NEW_CREDENTIAL: Final = "the service does not accept this device's credential, and the device cannot get a new one"
 RECOVERY_PATH: Final = "/v1/device/recovery"
 EARLIER_KEYS: Final = 5
@@ -136,7 +144,7 @@ class KeyStore:
             elif (text := self._call_keyring("get_password", keyid)) is not None:
                 key = SigningKey(base64.b64decode(text))
             else:
-                raise KeyUnusable(f"the system's keyring has no key {keyid} for {KEYRING_SERVICE}")
+                raise KeyUnusable(f"the system's keyring ({name_keyring()}) has no key {keyid}", NO_SESSION)
             if key.keyid != keyid:
                 raise ValueError("wrong key id")
         except NotPrivate as error:
@@ -151,6 +159,11 @@ class KeyStore:
             raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
         return self._cache.setdefault(keyid, key)
 
+    def preload(self, store: Store) -> None:
+        """Fetch the first key from a keyring before a transaction, so that no lock is held while the keyring waits."""
+        if self._keyring and not self._cache:
+            self.find(read_identity(store).keyid)
+
     def is_signature_wrong(self, payload: bytes, keyid: str, signature: bytes) -> bool:
         """Whether the key gives the payload another signature. False if the key is unusable."""
         with suppress(HomeUnusable):
@@ -158,11 +171,29 @@ class KeyStore:
         return False
 
     def _call_keyring(self, function: str, *args: str) -> str | None:
+        """Wait without a limit, because a person may have to enter a password."""
+        keyring, notice = self._keyring, None
+        with suppress(Unreachable):  # The call also works without a thread for the notice.
+            notice = start_timer(KEYRING_NOTICE_S, log.warning, KEYRING_NOTICE)
         try:
-            return getattr(self._keyring, function)(KEYRING_SERVICE, *args)
+            return getattr(keyring, function)(KEYRING_SERVICE, *args)
         except Exception as error:  # noqa: BLE001 - backends raise their own errors
-            advice = "Unlock it, and check its backend with `keyring diagnose`."
+            if isinstance(error, keyring.errors.NoKeyringError):
+                with suppress(Exception):  # The library looks for a backend only once, but a daemon may start later.
+                    keyring.backend.get_all_keyring.reset()
+                    keyring.core.init_backend(keyring.core.recommended)
+            advice = "Start and unlock it, and check its backend with `keyring diagnose`."
             raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}", advice) from None
+        finally:
+            if notice:
+                notice.cancel()
+
+
+def name_keyring() -> str:
+    """Return the classes of the keyring backends that this process uses, the preferred one first."""
+    backend = import_module("keyring").get_keyring()
+    chain = getattr(backend, "backends", [backend])  # The library chains the backends if it finds several.
+    return ", ".join(f"{type(each).__module__}.{type(each).__name__}" for each in chain)
 
 
 @dataclass(frozen=True, slots=True)

@@ -216,6 +216,7 @@ class Outbox:
     @retry_repaired
     def add(self, events: Sequence[Event]) -> list[Sent]:
         """Store all events durably, or none. See `Device.send` for the errors."""
+        self._keys.preload(self._store)
         pages, refusals, sent = sum(map(_estimate_pages, events)), dict[str, OutboxFull](), list[Sent]()
         try:
             # `pages` is a high estimate. If that many do not fit, `growing` checks the events' real size.
