@@ -21,7 +21,11 @@ from typing import Any, Final, LiteralString
 from uuid import UUID, uuid4
 
 _COLUMNS: Final = "tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at"
-_INSERT: Final = f"INSERT INTO postseal.intents ({_COLUMNS}) VALUES "  # noqa: S608 - a constant
+# The parameters are text, so that a connection's codecs for uuid, json and timestamptz cannot change them.
+_INSERT: Final = (
+    f"INSERT INTO postseal.intents ({_COLUMNS}) VALUES "  # noqa: S608 - a constant
+    "({}, CAST({} AS text)::uuid, {}, {}, {}, CAST({} AS text)::json, {}, CAST({} AS text)::timestamptz)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,19 +47,18 @@ class Intent:
 
     def psycopg(self) -> tuple[LiteralString, tuple[Any, ...]]:
         """Return the statement and parameters for `cursor.execute(*…)`."""
-        return _INSERT + "(%s, %s, %s, %s, %s, %s, %s, %s)", self._parameters()
+        return _INSERT.replace("{}", "%s"), self._parameters()
 
     def asyncpg(self) -> tuple[Any, ...]:
         """Return the statement and parameters for `await connection.execute(*…)`."""
-        return _INSERT + "($1, $2, $3, $4, $5, $6, $7, $8)", *self._parameters()
+        return _INSERT.format("$1", "$2", "$3", "$4", "$5", "$6", "$7", "$8"), *self._parameters()
 
     def named(self) -> tuple[LiteralString, dict[str, Any]]:
         """Return the statement and parameters for SQLAlchemy's `session.execute(text(…), …)`."""
         names = _COLUMNS.split(", ")
-        return f"{_INSERT}(:{', :'.join(names)})", dict(zip(names, self._parameters(), strict=True))
+        return _INSERT.replace("{}", ":{}").format(*names), dict(zip(names, self._parameters(), strict=True))
 
     def _parameters(self) -> tuple[Any, ...]:
-        # Every driver can pass strings. PostgreSQL converts them to the column types.
         return (
             self.tenant,
             str(self.delivery),
@@ -64,7 +67,7 @@ class Intent:
             self.idempotency_key,
             _json(self.data),
             self.attempt_limit,
-            self.expires_at,
+            None if self.expires_at is None else str(self.expires_at),
         )
 
 

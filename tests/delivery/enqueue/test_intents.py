@@ -4,9 +4,10 @@ import asyncio
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import astuple, replace
-from datetime import UTC, datetime
+from datetime import datetime, timedelta, timezone
+from functools import partial
 from types import MappingProxyType
 from typing import Any
 
@@ -15,6 +16,9 @@ import psycopg
 import pytest
 import sqlalchemy
 from psycopg import errors
+from psycopg.adapt import Dumper
+from psycopg.types.string import StrDumper
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from applications import Application, new_application, new_intent
 from fleet import as_owner
@@ -22,7 +26,7 @@ from outgoing import Destination, decision, new_destination, new_tenant
 from postseal.database.access import Access
 from postseal.intents import Intent, intent
 
-EXPIRES_AT = datetime(2090, 1, 2, 3, 4, 5, 678_000, tzinfo=UTC)
+EXPIRES_AT = datetime(2090, 1, 2, 3, 4, 5, 678_000, tzinfo=timezone(timedelta(hours=5, minutes=30)))
 
 
 @pytest.fixture(scope="module")
@@ -72,23 +76,72 @@ def test_insert_with_psycopg(application: Application, members: dict[str, Any]) 
     assert stored(application) == [row_of(one, application.login)]
 
 
+def test_insert_ignores_the_adapters_of_psycopg(application: Application) -> None:
+    class WholeSeconds(Dumper):
+        def dump(self, obj: datetime) -> bytes:
+            return obj.isoformat(timespec="seconds").encode()
+
+    one = new_intent(**FULL)
+    with application.connect() as connection:
+        connection.adapters.register_dumper(datetime, WholeSeconds)
+        connection.adapters.register_dumper(str, StrDumper)  # Strings have the type text, not an unknown type.
+        connection.execute(*one.psycopg())
+    assert stored(application) == [row_of(one, application.login)]
+
+
+ENCODERS: dict[str, Callable[[Any], str]] = {
+    "json": json.dumps,
+    "jsonb": json.dumps,
+    "uuid": lambda value: value.hex,
+    "timestamptz": str.strip,  # The application keeps its times as strings.
+}
+
+
+async def connect_asyncpg(application: Application, codec: str | None) -> Any:
+    parts = application.parts
+    connection = await asyncpg.connect(
+        host=parts["host"],
+        port=int(parts["port"]),
+        user=parts["user"],
+        password=parts["password"],
+        database=parts["dbname"],
+    )
+    if codec:
+        await connection.set_type_codec(codec, encoder=ENCODERS[codec], decoder=str, schema="pg_catalog")
+    return connection
+
+
+@pytest.mark.parametrize("codec", [None, *ENCODERS])
 @pytest.mark.parametrize("members", [{}, FULL], ids=["least", "most"])
-def test_insert_with_asyncpg(application: Application, members: dict[str, Any]) -> None:
-    one, parts = new_intent(**members), application.parts
+def test_insert_with_asyncpg(application: Application, members: dict[str, Any], codec: str | None) -> None:
+    """A JSON codec encoded the data twice. The insert committed, and the relay refused the intent."""
+    one = new_intent(**members)
 
     async def insert() -> None:
-        connection = await asyncpg.connect(
-            host=parts["host"],
-            port=int(parts["port"]),
-            user=parts["user"],
-            password=parts["password"],
-            database=parts["dbname"],
-        )
+        connection = await connect_asyncpg(application, codec)
         try:
             async with connection.transaction():
                 await connection.execute(*one.asyncpg())
         finally:
             await connection.close()
+
+    asyncio.run(insert())
+    assert stored(application) == [row_of(one, application.login)]
+
+
+@pytest.mark.parametrize("codec", [None, "uuid", "timestamptz"])  # The dialect installs its own JSON codecs.
+@pytest.mark.parametrize("members", [{}, FULL], ids=["least", "most"])
+def test_insert_with_sqlalchemy_on_asyncpg(
+    application: Application, members: dict[str, Any], codec: str | None
+) -> None:
+    one = new_intent(**members)
+    connect = partial(connect_asyncpg, application, codec)
+    engine = create_async_engine("postgresql+asyncpg://", async_creator=connect, poolclass=sqlalchemy.NullPool)
+    statement, parameters = one.named()
+
+    async def insert() -> None:
+        async with engine.begin() as connection:
+            await connection.execute(sqlalchemy.text(statement), parameters)
 
     asyncio.run(insert())
     assert stored(application) == [row_of(one, application.login)]
