@@ -22,7 +22,7 @@ from commanding import credential, echo, lose_commands, send, states
 from hostile import between, forward, listening
 from plane import PROJECT, NewThreads, Opened, Plane, beat, run_program, running_plane, set_url
 
-from outgoing import new_destination
+from outgoing import insert_intent, new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, Feed, Refused
 from postseal.delivery import commands as commands_module
 from postseal.delivery.commands import CommandsQuery, OneCommand, list_commands, show_command
@@ -340,6 +340,14 @@ def test_a_lost_broadcast_or_command_says_to_send_it_again(commands: Commands):
         commands.results(lost)
     with pytest.raises(Refused, match="or a restore, send it again"):
         commands.status(lost.broadcast)
+
+
+@pytest.mark.usefixtures("device")
+def test_a_refused_intent_says_where_to_find_the_reason(plane: Plane, commands: Commands):
+    refused = insert_intent(plane.access, tenant=plane.tenant, project=PROJECT, destination="sensor", code="expired")
+    for call in (commands.status, commands.result, commands.cancel):
+        with pytest.raises(Refused, match="`postseal delivery show` or `postseal intent list` says why"):
+            call(str(refused))
 
 
 @pytest.mark.usefixtures("device")

@@ -186,8 +186,12 @@ def _describe(row: _Row) -> Command:
 async def _require(connection: Connection, tenant: str, project: str, command: str) -> _Row:
     if rows := await _read(connection, tenant, project, [command]):
         return rows[0]
-    advice = "see `postseal command list`. An intent becomes a command only when it is signed"
-    raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: {advice}. {IF_LOST}")
+    raise AdminError(
+        Reason.NOT_FOUND,
+        f"project {project!r} has no such command. If the id belongs to an intent, `postseal delivery show` or "
+        "`postseal intent list` says why the intent is not signed. "
+        f"Otherwise look for the command in `postseal command list`. {IF_LOST}",
+    )
 
 
 async def find_command(connection: Connection, tenant: str, project: str, command: str) -> Command:
