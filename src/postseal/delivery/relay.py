@@ -56,7 +56,7 @@ MAX_WOKEN_DESTINATIONS: Final = 100
 MAX_WOKEN_FOLLOWERS: Final = MAX_ENQUEUED // 2
 """Waiting intents that a batch wakes per destination. They count as retries, which may fill half of the next batch."""
 BATCH_BYTES: Final = 1024 * 1024
-"""A batch with this much data takes no further intent."""
+"""A batch takes no further new intent after this much data. Retries have a separate limit of half as much."""
 MAX_DETAIL_CHARACTERS: Final = 500
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.relay")
@@ -401,8 +401,6 @@ SELECT delivery, project, destination, idempotency_key, data::text, attempt_limi
 """
 
 # New intents keep their order. The batch therefore ends before the first of the `oldest` that another relay has locked.
-# New intents and retries count towards the size limit in the order of their due times. `ready_at` is a running maximum,
-# so that a clock that was set back cannot reorder the new intents.
 TAKE_INTENTS: LiteralString = """
 WITH again AS MATERIALIZED (
     SELECT * FROM intents
@@ -417,16 +415,18 @@ WITH again AS MATERIALIZED (
       AND number BETWEEN (SELECT min(number) FROM oldest) AND (SELECT max(number) FROM oldest)
     ORDER BY tenant, number LIMIT (SELECT count(*) FROM oldest) FOR UPDATE SKIP LOCKED
 ), fresh AS (
-    SELECT *, max(due_at) OVER (ORDER BY number) AS ready_at FROM locked
+    SELECT * FROM locked
     WHERE number <= ALL (SELECT number FROM oldest WHERE delivery NOT IN (SELECT delivery FROM locked))
 )
 {columns}
 FROM (
-    SELECT *, sum(octet_length(data::text)) OVER before AS bytes_before
-    FROM (SELECT *, due_at AS ready_at FROM again UNION ALL SELECT * FROM fresh) AS taken
-    WINDOW before AS (ORDER BY ready_at, number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
+    SELECT *, sum(octet_length(data::text)) OVER before AS bytes_before, %(max_bytes)s / 2 AS max_bytes FROM again
+    WINDOW before AS (ORDER BY due_at, number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
+    UNION ALL
+    SELECT *, sum(octet_length(data::text)) OVER before, %(max_bytes)s FROM fresh
+    WINDOW before AS (ORDER BY number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
 ) AS sized
-WHERE coalesce(bytes_before, 0) < %(max_bytes)s
+WHERE coalesce(bytes_before, 0) < max_bytes
 ORDER BY number
 """.replace("{columns}", COLUMNS)
 
@@ -444,7 +444,7 @@ async def take_intents(
 ) -> list[WaitingIntent]:
     """Lock up to `limit` due intents, oldest first, or `only` the intent with that id. Never waits for a lock.
 
-    Retries fill at most half of the batch, so that they cannot starve new intents.
+    Retries fill at most half of `limit` and have their own size limit, so that they cannot starve new intents.
     """
     parameters = {"tenant": tenant, "limit": limit, "again": limit // 2, "max_bytes": BATCH_BYTES, "delivery": only}
     await connection.execute(f"SELECT {SET_PLANS}")

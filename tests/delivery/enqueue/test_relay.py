@@ -586,3 +586,14 @@ async def test_large_intents_are_relayed_in_batches_of_bounded_size(
     with as_owner(access) as owner:
         rows = owner.execute("SELECT payload FROM payloads WHERE stream = %s", [destination.stream]).fetchall()
     assert [json.loads(payload)["data"] for (payload,) in rows] == [data] * 7
+
+
+@pytest.mark.usefixtures("public_key")
+async def test_large_retries_leave_room_for_new_intents(access: Access, destination: Destination, relay: Relay):
+    """Retries that were due earlier filled each batch's bytes, so a new intent waited for all of them."""
+    large = json.dumps({"text": "x" * 480_000})
+    for _ in range(6):
+        insert_intent(access, data=large, code="payload_invalid", tries=1, due_at="2020-01-01Z")
+    insert_intent(access, data=json.dumps(decision()))
+    count = await relay.once()
+    assert (destination.highest(), count) == (1, 3)
