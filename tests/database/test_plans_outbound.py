@@ -65,7 +65,7 @@ from postseal.delivery.relay import (
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.store import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
-from postseal.fleet.alerts import COMMAND_STALLED, OBSERVE_UNCLAIMED
+from postseal.fleet.alerts import COMMAND_STALLED, INTENTS_REFUSED, OBSERVE_UNCLAIMED
 from postseal.fleet.health import FIND_PAGE, REJECTS_COMMANDS, find_among
 from postseal.fleet.rejected_events import FIND_DUE_COMMANDS
 from postseal.ingest.store import FIND_ADDRESSEE
@@ -205,6 +205,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("blocked", BLOCKED_DESTINATIONS, [("intents_blocking", NAME[1])]),
     ("drop intents", DROP_INTENTS, [INTENT]),
     ("refuse intents", REFUSE_INTENTS, [INTENT]),
+    ("refused intents", INTENTS_REFUSED, [("intents_refused", {"tenant", "project", "code"})]),
     ("page", PAGE["project"], [DEAD, DELIVERY, DESTINATION]),
     ("page of one", PAGE["destination"], [NAME, DEAD_OF_ONE, DELIVERY, DESTINATION]),
     ("page by code", PAGE["code"], [(DEAD_BY_CODE, {*DEAD[1], "code"}), DELIVERY, DESTINATION]),
@@ -310,6 +311,7 @@ SCANS = {
     "Function Scan",
     "Subquery Scan",
     "CTE Scan",
+    "Values Scan",
     "WorkTable Scan",
 }
 

@@ -17,7 +17,7 @@ from fleet import add_key, as_owner, enrol, issue, local_operator
 from outgoing import decision, delivery_request, insert_intent, new_destination, new_tenant, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery import broadcasts
+from postseal.delivery import broadcasts, intents
 from postseal.delivery.destinations import DestinationName, delete_destination
 from postseal.delivery.enqueue import Outbox, outbox_of
 from postseal.delivery.relay import Relay
@@ -129,6 +129,7 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     commands = new_destination(access, "stuck", mode="pull")
     await watched.outbox.enqueue("acme", "apollo", [delivery_request("stuck")], "test")
     commands.queued(1, "attempt = 2")
+    insert_intent(access, code="signing_failed", tries=1)
     watched.is_disk_low = True
     broken = f"""
         {SILENCE}, cloned_at = now(), disk_free_bytes = 1e6, last_event_at = NULL, rejected = 1 WHERE device = 'sensor';
@@ -156,6 +157,7 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
         "destination_failing destination/orders",
         "destination_failing subscription/billing",
         "dead_letters destination/orders",
+        "intents_refused intents/signing_failed",
         f"credential_expiring credential/{consumer}",
         "key_expiring device/stuck",
         f"key_expiring key/{idle.rows()[0].keyid}",
@@ -177,6 +179,7 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
         UPDATE queue SET attempt = 0;
         UPDATE destination_health SET failing_since = NULL, last_success_at = now();
         DELETE FROM settlements;
+        DELETE FROM intents;
         UPDATE webhooks SET failing_since = NULL;
         UPDATE subscription_cursors SET acknowledged_at = now();
         UPDATE credentials SET revoked_at = NULL, expires_at = now() + interval '90 days';
@@ -420,7 +423,7 @@ async def test_intents_and_broadcasts_that_no_worker_signs_are_reported(watched:
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
     new_destination(access, "robot", mode="pull")
-    insert_intent(access)
+    insert_intent(access, destination="robot", data=json.dumps(decision()))
     await broadcasts.accept(watched.outbox, "acme", "apollo", ["robot"], delivery_request(""), "test")
     assert await watched.evaluate(f"UPDATE intents SET code = {code}", WAIT) == []  # noqa: S608 - the test's value
     time_passes = """
@@ -432,6 +435,40 @@ async def test_intents_and_broadcasts_that_no_worker_signs_are_reported(watched:
     relay = Relay(watched.outbox, watched.outbox.database, poll_s=1)
     await relay.once()
     await relay.serve_broadcasts()
+    await watched.evaluate(WAIT, WAIT)
+    assert not await watched.firing()
+
+
+async def test_refused_intents_are_reported_by_code_until_they_are_signed_or_cancelled(
+    watched: Watched, access: Access
+):
+    """An expired intent and a full destination raise no alert, like an expired or waiting delivery."""
+    new_destination(access)
+    new_destination(access, "offline", mode="pull", max_pending=1)
+    requests = [delivery_request(idempotency_key="key:taken"), delivery_request("offline")]
+    await watched.outbox.enqueue("acme", "apollo", requests, "test")
+    for columns in (
+        {"expires_at": "2001-01-01Z"},
+        {"destination": "offline"},
+        {"destination": "typo"},
+        {"idempotency_key": "key:taken"},
+        {"data": '{"kind": "unregistered"}'},
+    ):
+        insert_intent(access, **{"data": json.dumps(decision())} | columns)
+    relay = Relay(watched.outbox, watched.outbox.database, poll_s=1)
+    assert await relay.once() == 5
+    assert await watched.evaluate(RETURN) == []
+    await watched.evaluate(WAIT)
+    codes = ["destination_unknown", "idempotency_conflict", "payload_invalid"]
+    assert await watched.firing() == {f"intents_refused intents/{code}" for code in codes}
+    for alert, code in zip((await alerts.list_alerts(watched.operator, AlertQuery())).items, codes, strict=True):
+        assert f"`postseal intent list --code {code}`" in alert.detail
+
+    new_destination(access, "typo")
+    watched.execute("UPDATE intents SET due_at = now() WHERE destination = 'typo'")
+    await relay.once()
+    for code in codes[1:]:
+        await intents.cancel_all_intents(watched.operator, intents.IntentFilter(code=code))
     await watched.evaluate(WAIT, WAIT)
     assert not await watched.firing()
 

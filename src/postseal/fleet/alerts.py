@@ -82,6 +82,7 @@ class AlertKind(StrEnum):
     EVENTS_LOST = "events_lost"
     DESTINATION_FAILING = "destination_failing"
     DEAD_LETTERS = "dead_letters"
+    INTENTS_REFUSED = "intents_refused"
     CREDENTIAL_EXPIRING = "credential_expiring"
     KEY_EXPIRING = "key_expiring"
     DISK_LOW = "disk_low"
@@ -207,6 +208,23 @@ SELECT project, 'intents', 'are overdue for signing by a worker' FROM (
 ) AS oldest
 WHERE due_at < now() - interval '15 minutes'
 """
+# Each code has its own subject, so that an abandoned intent cannot hide a later problem. `expired` and
+# `destination_full` are left out, because expired and waiting deliveries raise no alert either.
+INTENTS_REFUSED: LiteralString = """
+SELECT scope.project, 'intents/' || c.code,
+       concat('are refused: see `postseal intent list --code ', c.code, '`, then ', c.remedy)
+FROM unnest(%(scope)s::text[]) AS scope (project), (VALUES
+    ('destination_unknown', 'create the destination, or cancel them'),
+    ('idempotency_conflict', 'send them with new keys and ids, and cancel the refused ones'),
+    ('payload_invalid', 'register the kind, or cancel them'),
+    ('signing_key_missing', 'give the workers the file of the signing key, or run `postseal key create`'),
+    ('signing_failed', 'read `not_signed` in the log of the worker')
+) AS c (code, remedy), LATERAL (
+    SELECT FROM intents
+    WHERE tenant = %(tenant)s AND project = scope.project AND code BETWEEN c.code AND c.code AND tries > 0
+    ORDER BY code LIMIT 1
+) AS i
+"""
 BROADCASTS_STALLED: LiteralString = """
 SELECT project, 'broadcasts', 'are overdue for signing by a worker' FROM broadcasts
 WHERE tenant = %(tenant)s AND created_at < now() - interval '15 minutes' AND number = ANY (ARRAY(
@@ -286,6 +304,7 @@ RULES: Final = (
     Rule(AlertKind.EVENTS_LOST, [_about_devices("may have lost events in a repair of its outbox", LOST_EVENTS)]),
     Rule(AlertKind.DESTINATION_FAILING, [DESTINATION_FAILS, WEBHOOK_FAILS], delay_s=300),
     Rule(AlertKind.DEAD_LETTERS, [HAS_DEAD_LETTERS]),
+    Rule(AlertKind.INTENTS_REFUSED, [INTENTS_REFUSED], delay_s=300),
     Rule(
         AlertKind.CREDENTIAL_EXPIRING, [_about_devices("must renew its credential", health.EXPIRING), CREDENTIAL_ENDS]
     ),

@@ -685,6 +685,8 @@ CREATE INDEX intents_again ON intents (tenant, due_at, number) WHERE code IS NOT
 -- Finds the refused intents that hold back later intents for the same ordered destination.
 CREATE INDEX intents_blocking ON intents (tenant, project, destination, number)
     WHERE code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed');
+-- For alerts. An intent without tries is new, or only carries the code of the intent that it waits for.
+CREATE INDEX intents_refused ON intents (tenant, project, code) WHERE tries > 0;
 ALTER TABLE intents ADD PRIMARY KEY (tenant, delivery);
 GRANT INSERT (tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at)
     ON intents TO {prefix}_enqueue;
