@@ -4,7 +4,7 @@ import asyncio
 import json
 import re
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count, zip_longest
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 
 from fleet import add_key, as_owner, enrol, issue, local_operator
 from outgoing import decision, delivery_request, insert_intent, new_destination, new_tenant, signing_key
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Database, Part
 from postseal.delivery import broadcasts, intents
 from postseal.delivery.destinations import DestinationName, delete_destination
@@ -483,6 +483,35 @@ async def test_concurrent_evaluators_announce_and_push_once(watched: Watched, ac
     # A crash after enqueueing leaves the cursor behind.
     assert await watched.evaluate("UPDATE alert_feeds SET pushed = 0") == ["firing"] * 3
     assert sorted(row.event["data"]["alert"] for row in webhook.rows()) == ["device_cloned", "disk_low", "disk_low"]
+
+
+async def test_a_full_disk_stops_only_the_alerts_after_its_own(watched: Watched, access: Access):
+    webhook, disk = new_destination(access, "on-call"), Mock(has_room=False)
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    watched.outbox, watched.is_disk_low = replace(watched.outbox, gate=WriteGate(disk)), True
+    await watched.evaluator().once()
+    assert [row.event["data"]["subject"] for row in webhook.rows()] == ["database"]
+    assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
+
+    watched.execute(CLONE)
+    await watched.evaluator().once()
+    status = await alerts.show_alert_status(watched.operator, Request())
+    assert (len(webhook.rows()), status.waiting) == (1, 1)
+    assert "disk" in str(status.problem)
+    disk.has_room = True
+    await watched.evaluator().once()
+    assert len(webhook.rows()) == 2
+
+
+async def test_a_durability_problem_also_stops_the_disk_alert(
+    watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.database.access.find_durability_problem", AsyncMock(return_value="fsync is off"))
+    webhook = new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    watched.is_disk_low = True
+    await watched.evaluator().once()
+    assert (await watched.firing(), webhook.rows()) == ({"disk_low database"}, [])
 
 
 async def test_a_new_process_does_not_wait_for_a_whole_round(watched: Watched, monkeypatch: pytest.MonkeyPatch):

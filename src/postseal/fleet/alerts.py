@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from copy import copy
+from dataclasses import replace
 from enum import StrEnum
 from typing import Annotated, Final, Literal, LiteralString
 
@@ -21,6 +22,7 @@ import structlog
 from msgspec import Meta, Struct
 
 from postseal.database import clock
+from postseal.database.access import WriteGate
 from postseal.database.pool import OPTIONAL
 from postseal.database.transaction import SET_PLANS
 from postseal.delivery.destinations import FAILING
@@ -360,6 +362,7 @@ class _Webhook(Struct):
     destination: str
     pushed: int
     exists: bool
+    has_disk_alert: bool
 
 
 CREATE_FEEDS: LiteralString = """
@@ -469,7 +472,10 @@ FIND_WEBHOOK: LiteralString = """
 SELECT project, destination, pushed, EXISTS (
     SELECT FROM destinations d
     WHERE (d.tenant, d.project, d.destination) = (f.tenant, f.project, f.destination) AND d.url IS NOT NULL
-)
+), (
+    SELECT position FROM alert_entries e WHERE e.tenant = f.tenant AND position > f.pushed AND subject = 'database'
+    ORDER BY position LIMIT 1
+) IS NOT NULL AS has_disk_alert
 FROM alert_feeds f WHERE tenant = %(tenant)s AND destination IS NOT NULL
 """
 ADVANCE: LiteralString = "UPDATE alert_feeds SET pushed = greatest(pushed, %(position)s) WHERE tenant = %(tenant)s"
@@ -480,6 +486,7 @@ class Evaluator:
 
     def __init__(self, operator: Operator, outbox: Outbox, is_disk_low: Callable[[], bool]) -> None:
         self._operator, self._outbox, self._is_disk_low = copy(operator), outbox, is_disk_low
+        self._outbox_ignoring_disk = replace(outbox, gate=WriteGate())
         self._operator.operation_name = f"{OPTIONAL} alerts"
         self._turns = asyncio.Semaphore(CONCURRENT_TURNS)
         self._evaluations: dict[str, asyncio.Task[None]] = {}  # by tenant
@@ -587,10 +594,14 @@ class Evaluator:
             if not webhook.exists:
                 _log.warning("alerts_not_pushed", tenant=operator.tenant, code=EnqueueCode.DESTINATION_UNKNOWN.value)
                 return
+            outbox = self._outbox
+            if webhook.has_disk_alert:  # A full disk must not stop its own alert. Later alerts would use up the disk.
+                outbox = self._outbox_ignoring_disk
+                await outbox.gate.refresh(outbox.database)
             # An alert about the webhook would add to the failures that it reports.
             itself = (webhook.project, f"destination/{webhook.destination}")
             if requests := [_request(webhook, each) for each in entries if (each.project, each.subject) != itself]:
-                for result in await self._outbox.enqueue(operator.tenant, webhook.project, requests, ACCOUNT):
+                for result in await outbox.enqueue(operator.tenant, webhook.project, requests, ACCOUNT):
                     if isinstance(result, NotEnqueued):
                         if result.tried:  # Otherwise only the time for signing has run out.
                             _log.warning("alerts_not_pushed", tenant=operator.tenant, code=result.code.value)
@@ -741,6 +752,10 @@ SELECT {PUSH_DESTINATIONS}
   AND (d.project, d.destination) = (SELECT project, destination FROM alert_feeds WHERE tenant = %(tenant)s)
   AND (d.disabled_at IS NOT NULL OR {FAILING})
 """  # noqa: S608 - joins constants
+FIND_LOW_DISK: LiteralString = """
+SELECT FROM incidents
+WHERE tenant = %(tenant)s AND kind = 'disk_low' AND project = '' AND subject = 'database' AND is_present
+"""
 FIND_OVERDUE: LiteralString = """
 SELECT FROM alert_feeds f,
      LATERAL (SELECT * FROM alert_entries WHERE tenant = f.tenant AND position > f.pushed ORDER BY position LIMIT 1) e
@@ -757,6 +772,8 @@ async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
         status.problem = "the destination was deleted: choose another with `postseal alert webhook`"
     elif await operator.execute(FIND_FAILING):
         status.problem = "the destination is disabled or failing: see `postseal destination list`"
+    elif status.waiting and await operator.execute(FIND_LOW_DISK):
+        status.problem = "alerts wait, and the database's disk is almost full: free some space"
     elif await operator.execute(FIND_OVERDUE):
         status.problem = (
             "alerts have waited for over 5 minutes: check that `serve` runs, that it has the file of the tenant's "
