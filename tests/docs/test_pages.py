@@ -18,6 +18,7 @@ import typer
 from postseal.cli import ON_DEVICE, program
 from postseal.cli.own_device import parser
 from postseal.database.migrate import LIMIT_APPLICATIONS
+from postseal.fleet.alerts import RULES
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import pae, sign_payload, undecodable_identity, wrap
 from postseal.wire.payload import open_claims, read_claims
@@ -109,12 +110,13 @@ def test_glossary_words_are_used():
 
 
 def commands() -> Iterator[tuple[str, str, str]]:
-    """Every `postseal …` that a page names: its noun or verb, what follows, and the rest."""
+    """Every `postseal …` that a page or an alert names: its noun or verb, what follows, and the rest."""
     for page in tables.PAGES:
         text = page.read_text()
         blocks = "\n".join(re.findall(r"^```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL))
         spans = "\n".join(re.findall(r"`([^`\n]+)`", without_blocks(text)))
         yield from COMMAND.findall(blocks + "\n" + spans)
+    yield from COMMAND.findall("\n".join(query for rule in RULES for query in rule.queries))
 
 
 @pytest.mark.parametrize("named", sorted(set(commands())), ids=" ".join)

@@ -171,7 +171,8 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     [advice] = [each.detail for each in first.items + rest.items if each.kind == "device_silent"]
     assert "disk space" in advice
     assert REPORT_PATH in advice
-    assert rest.items[-1].detail == "has events that are not delivered to its webhook"
+    assert rest.items[-1].detail.partition(":")[0] == "has events that are not delivered to its webhook"
+    assert [each.detail for each in first.items + rest.items if not re.search(": .*`", each.detail)] == []
 
     watched.is_disk_low = False
     repaired = f"""
@@ -206,8 +207,8 @@ async def test_alerts_name_the_remedy_for_a_rejection_and_an_unread_subscription
         INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now() - interval '1 hour', false)"""
     await watched.evaluate(unread, WAIT)
     details = {each.subject: each.detail for each in (await alerts.list_alerts(watched.operator, AlertQuery())).items}
-    assert details["destination/sensor"].endswith("a rejection is final, so dismiss them")
-    assert details["subscription/billing"].endswith("or delete the subscription")
+    assert details["destination/sensor"].endswith("a rejection is final, so run `postseal dead-letter dismiss`")
+    assert details["subscription/billing"].endswith("or run `postseal subscription delete`")
 
 
 async def test_an_incident_is_announced_once_and_once_more_at_its_end(

@@ -181,16 +181,22 @@ CROSS JOIN LATERAL (SELECT * FROM destination_health WHERE tenant = d.tenant AND
 WHERE d.tenant = %(tenant)s AND d.mode = 'push'
 """
 DESTINATION_FAILS: LiteralString = f"""
-SELECT d.project, 'destination/' || d.destination, concat('fails with ', h.last_code) {PUSH_DESTINATIONS}
+SELECT d.project, 'destination/' || d.destination,
+       concat('fails with ', h.last_code, ': check the receiver with `postseal destination test`',
+              CASE WHEN d.disabled_at IS NOT NULL THEN ', then run `postseal destination enable`' END)
+{PUSH_DESTINATIONS}
   AND (d.disabled_reason = 'gone' OR (d.disabled_at IS NULL AND {FAILING}))
 """
 WEBHOOK_FAILS: LiteralString = """
-SELECT project, 'subscription/' || subscription, concat('has a webhook that fails with ', last_code)
+SELECT project, 'subscription/' || subscription,
+       concat('has a webhook that fails with ', last_code, ': fix the receiver, then run `postseal webhook send-now`')
 FROM webhooks JOIN subscription_cursors c USING (tenant, project, subscription) JOIN feeds f USING (tenant, project)
 WHERE tenant = %(tenant)s AND failing_since IS NOT NULL AND c.position < f.head
 """
 PUSH_STALLED: LiteralString = """
-SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that no worker sends' {destinations}
+SELECT d.project, 'destination/' || d.destination,
+       'has overdue deliveries that no worker sends: start `postseal worker`, or read its log'
+{destinations}
   AND d.disabled_at IS NULL AND h.failing_since IS NULL
   AND h.last_success_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
   AND h.paused_until >= now() - interval '15 minutes' IS NOT TRUE
@@ -202,7 +208,7 @@ SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that 
 """.replace("{destinations}", PUSH_DESTINATIONS)
 # Without a worker the intents pile up, so only the oldest are read.
 INTENTS_STALLED: LiteralString = """
-SELECT project, 'intents', 'are overdue for signing by a worker' FROM (
+SELECT project, 'intents', 'are overdue for signing: start `postseal worker`, or read its log' FROM (
     (SELECT project, due_at FROM intents WHERE tenant = %(tenant)s AND code IS NULL ORDER BY number LIMIT %(limit)s)
     UNION ALL
     (SELECT project, due_at FROM intents WHERE tenant = %(tenant)s AND code IS NOT NULL
@@ -228,7 +234,7 @@ FROM unnest(%(scope)s::text[]) AS scope (project), (VALUES
 ) AS i
 """
 BROADCASTS_STALLED: LiteralString = """
-SELECT project, 'broadcasts', 'are overdue for signing by a worker' FROM broadcasts
+SELECT project, 'broadcasts', 'are overdue for signing: start `postseal worker`, or read its log' FROM broadcasts
 WHERE tenant = %(tenant)s AND created_at < now() - interval '15 minutes' AND number = ANY (ARRAY(
     WITH RECURSIVE waiting (number) AS (
         SELECT 0::bigint
@@ -241,9 +247,11 @@ WHERE tenant = %(tenant)s AND created_at < now() - interval '15 minutes' AND num
 """
 SUBSCRIPTION_STALLED: LiteralString = """
 SELECT project, 'subscription/' || subscription, coalesce((
-    SELECT 'has events that are not delivered to its webhook' FROM webhooks w
+    SELECT 'has events that are not delivered to its webhook: start `postseal worker`, '
+           'or see `postseal webhook list`'
+    FROM webhooks w
     WHERE (w.tenant, w.project, w.subscription) = (c.tenant, c.project, c.subscription)
-), 'has events that no reader acknowledges: start a reader, or delete the subscription')
+), 'has events that no reader acknowledges: start a reader, or run `postseal subscription delete`')
 FROM subscription_cursors c
 WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
   AND (SELECT appended_at FROM feed_ranges r
@@ -252,7 +260,8 @@ WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minut
 """
 HAS_DEAD_LETTERS: LiteralString = """
 SELECT d.project, 'destination/' || d.destination, 'has dead letters with the code ' || s.code
-       || CASE s.code WHEN 'rejected' THEN ': a rejection is final, so dismiss them' ELSE '' END
+       || CASE s.code WHEN 'rejected' THEN ': a rejection is final, so run `postseal dead-letter dismiss`'
+          ELSE ': see `postseal dead-letter list`, fix the cause, then run `postseal dead-letter redrive`' END
 FROM destinations d
 CROSS JOIN LATERAL (
     SELECT code FROM settlements WHERE tenant = d.tenant AND stream = d.stream AND state = 'dead'
@@ -262,15 +271,21 @@ WHERE d.tenant = %(tenant)s AND d.highest > 0
 """
 CREDENTIAL_ENDS: LiteralString = """
 SELECT CASE WHEN cardinality(projects) = 1 THEN projects[1] ELSE '' END, 'credential/' || credential_id,
-       concat('of ', role, ' ', account, ' expires at ', to_char(expires_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MIZ'))
+       concat('of ', role, ' ', account, ' expires at ', to_char(expires_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MIZ'),
+              ': replace it with `postseal credential create`, then run `postseal credential revoke`')
 FROM credentials c WHERE tenant = %(tenant)s AND device IS NULL AND expires_at > now() - interval '7 days' AND {soon}
 """.replace("{soon}", health.EXPIRES_SOON)
 SIGNING_KEY_ENDS: LiteralString = """
-SELECT '', 'key/' || keyid, 'is about to expire, and the tenant has no active signing key' FROM signing_keys
+SELECT '', 'key/' || keyid, 'is about to expire, and the tenant has no active signing key: run `postseal key rotate`'
+FROM signing_keys
 WHERE tenant = %(tenant)s AND accept_until < now() + interval '3 days'
   AND NOT EXISTS (SELECT FROM signing_keys WHERE tenant = %(tenant)s AND state = 'active')
 """
-DATABASE_DISK_LOW: LiteralString = "SELECT '', 'database', 'is running out of disk space' WHERE %(is_disk_low)s"
+DATABASE_DISK_LOW: LiteralString = """
+SELECT '', 'database', 'is running out of disk space: enlarge the disk or free some space, but delete no file of the '
+                       'database. Below `min_free_disk_mb`, new events and deliveries are refused'
+WHERE %(is_disk_low)s
+"""
 
 
 class Rule(Struct, frozen=True):
@@ -281,42 +296,90 @@ class Rule(Struct, frozen=True):
     delay_s: int = 0
 
 
-SILENCE: Final = (
-    "is silent: check its power, network, process and disk space, and that its gateway allows POST /v1/device/report"
-)
+ASK_DEVICE: Final = "run `postseal device status` on it, and follow the advice"
+# A detail states the problem, then a colon and the next step. An alert's `text` has at most 500 characters.
 RULES: Final = (
-    # The delay lets devices return after a short outage of the service. ANNOUNCE adds time after a longer one.
-    Rule(AlertKind.DEVICE_SILENT, [_about_devices(SILENCE, health.SILENT)], delay_s=180),
-    Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", health.CLONED)]),
+    Rule(
+        AlertKind.DEVICE_SILENT,
+        [
+            _about_devices(
+                "is silent: check its power, network, process and disk space, and that its gateway allows "
+                "POST /v1/device/report. Run `postseal device status` on it",
+                health.SILENT,
+            )
+        ],
+        delay_s=180,  # Devices can return after a short outage of the service. ANNOUNCE adds time after a longer one.
+    ),
+    Rule(
+        AlertKind.DEVICE_CLONED,
+        [_about_devices(f"was cloned, or restored from a backup: {ASK_DEVICE}", health.CLONED)],
+    ),
     Rule(
         AlertKind.DEVICE_BLOCKED,
         [  # If several queries find a device, OBSERVE takes the first detail in alphabetical order.
-            _about_devices("has no valid key: it needs a code from `device invite --add-key`", health.WITHOUT_KEY),
-            _about_devices("is blocked: `device show` gives the reason", health.REPORTS_BLOCKED),
+            _about_devices("has no valid key: get a code from `postseal device invite --add-key`", health.WITHOUT_KEY),
+            _about_devices("is blocked: `postseal device show` gives the reason", health.REPORTS_BLOCKED),
             # `health.UNRECOVERABLE` would take too long if the credentials of a whole fleet have expired.
-            _about_devices("lacks a valid credential: `device show` says if it recovers", health.WITHOUT_CREDENTIAL),
+            _about_devices(
+                "lacks a valid credential: `postseal device show` says if it recovers", health.WITHOUT_CREDENTIAL
+            ),
         ],
         delay_s=180,
     ),
     Rule(
         AlertKind.DEVICE_FAILING,
-        [_about_devices("fails a command", COMMAND_FAILS), _about_devices("holds rejected events", HOLDS_REJECTED)],
+        [
+            _about_devices("fails a command: find it with `postseal command list`, and read the log", COMMAND_FAILS),
+            _about_devices("holds rejected events: `postseal rejected-event list` gives the reasons", HOLDS_REJECTED),
+        ],
         delay_s=900,
     ),
-    Rule(AlertKind.EVENTS_LOST, [_about_devices("may have lost events in a repair of its outbox", LOST_EVENTS)]),
+    Rule(
+        AlertKind.EVENTS_LOST,
+        [
+            _about_devices(
+                "may have lost events in a repair of its outbox: see `postseal device show`. "
+                "To resolve the alert, delete the `damaged-*` folders on the device",
+                LOST_EVENTS,
+            )
+        ],
+    ),
     Rule(AlertKind.DESTINATION_FAILING, [DESTINATION_FAILS, WEBHOOK_FAILS], delay_s=300),
     Rule(AlertKind.DEAD_LETTERS, [HAS_DEAD_LETTERS]),
     Rule(AlertKind.INTENTS_REFUSED, [INTENTS_REFUSED], delay_s=300),
     Rule(
-        AlertKind.CREDENTIAL_EXPIRING, [_about_devices("must renew its credential", health.EXPIRING), CREDENTIAL_ENDS]
+        AlertKind.CREDENTIAL_EXPIRING,
+        [
+            _about_devices("must renew its credential: run `postseal device sync` on it", health.EXPIRING),
+            CREDENTIAL_ENDS,
+        ],
     ),
-    Rule(AlertKind.KEY_EXPIRING, [_about_devices("uses a key that ends soon", DEVICE_KEY_ENDS), SIGNING_KEY_ENDS]),
-    Rule(AlertKind.DISK_LOW, [_about_devices("has less than 100 MiB to spare", DEVICE_DISK_LOW), DATABASE_DISK_LOW]),
+    Rule(
+        AlertKind.KEY_EXPIRING,
+        [
+            _about_devices("uses a key that ends soon: run `postseal device rotate-key` on it", DEVICE_KEY_ENDS),
+            SIGNING_KEY_ENDS,
+        ],
+    ),
+    Rule(
+        AlertKind.DISK_LOW,
+        [
+            _about_devices(
+                "has less than 100 MiB to spare: free some space, and check `postseal device status` on it",
+                DEVICE_DISK_LOW,
+            ),
+            DATABASE_DISK_LOW,
+        ],
+    ),
     Rule(
         AlertKind.NO_PROGRESS,
         [
-            _about_devices("has events that do not arrive", OUTBOX_STALLED),
-            _about_devices("is online, but does not handle its commands", COMMAND_STALLED),
+            _about_devices(f"has events that do not arrive: {ASK_DEVICE}", OUTBOX_STALLED),
+            _about_devices(
+                "is online, but does not handle its commands: check that `postseal device receive` or its own "
+                "handler runs, and that its gateway allows /v1/deliveries/",
+                COMMAND_STALLED,
+            ),
             PUSH_STALLED,
             INTENTS_STALLED,
             BROADCASTS_STALLED,
