@@ -8,6 +8,7 @@ from ran import Cli, Ran
 from running import on, started
 
 from fleet import issue
+from orders import new_recipient
 from outgoing import decision, insert_intent, new_destination, require_whole, signing_key
 from postseal.database.access import Access
 from postseal.wire import ed25519
@@ -58,3 +59,28 @@ def test_a_service_url_is_not_mistaken_for_the_webhook(on_database: Cli, access:
     assert url not in on_database("destination", "list").text
     assert url in on_database(*change, "--url", url).text
     assert "maxPending   7" in on_database(*change, "--max-pending", 7, "--webhook-url", url).text
+
+
+def test_a_confirmation_excludes_later_dead_letters(on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch):
+    orders = new_recipient(access)
+    orders.kill(2)
+    monkeypatch.setattr("postseal.cli.operations.confirm", lambda _: orders.kill(3))
+    assert on_database("dead-letter", "dismiss", "--all").text == "2 dismissed\n"
+    assert on_database("dead-letter", "count").text == "3\n"
+
+
+@pytest.mark.parametrize("added", [0, 3])
+def test_only_a_count_that_has_grown_needs_a_second_confirmation(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, added: int
+):
+    orders, questions = new_recipient(access), list[str]()
+    orders.publish(2)
+
+    def confirm(question: str) -> None:
+        if added and not questions:
+            orders.publish(added)
+        questions.append(question.rpartition(". ")[2])
+
+    monkeypatch.setattr("postseal.cli.operations.confirm", confirm)
+    assert on_database("delivery", "cancel", "--all").text == f"{2 + added} cancelled\n"
+    assert questions == [f"Cancel {count} deliveries?" for count in sorted({2, 2 + added})]

@@ -11,9 +11,10 @@ from functools import partial
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
-from console_site import NOTE, ConsoleSite, Tenant
+from console_site import NOTE, ConsoleSite, Reply, Tenant, Visitor
 
 from fleet import as_owner
 from outgoing import decision, insert_intent, new_destination
@@ -123,6 +124,45 @@ def test_a_bulk_change_confirms_the_filter_that_was_counted(site: ConsoleSite, t
     assert "Nothing matches" in visitor.post(path, destination="pump").text
     assert tenant.changes() == []
     assert "3 dismissed" in visitor.post(path, destination="orders", confirmed=confirmed).text
+
+
+def answer(visitor: Visitor, path: str, question: Reply) -> Reply:
+    [confirmed] = question.find(r'name="confirmed" value="(\w+)"')
+    return visitor.post(path, confirmed=confirmed)
+
+
+@pytest.mark.parametrize(("name", "result"), [("dismiss_all", "4 dismissed"), ("redrive_all", "4 redriven")])
+def test_a_confirmation_excludes_later_dead_letters(site: ConsoleSite, tenant: Tenant, name: str, result: str):
+    visitor, path = site.sign_in(), f"{tenant.base}operations/dead_letters.{name}"
+    question = visitor.get(path)
+    assert " 4 dead letters?" in question.text
+    tenant.orders.end(4, "dead", "status_5xx")
+    assert result in answer(visitor, path, question).text
+    assert tenant.sql("SELECT sequence FROM settlements WHERE tenant = %s AND state = 'dead'") == [4]
+
+
+def test_a_confirmation_includes_dead_letters_from_a_clock_that_was_ahead(site: ConsoleSite, tenant: Tenant):
+    tenant.sql("UPDATE settlements SET settled_at = now() + '1 day' WHERE tenant = %s")
+    visitor, path = site.sign_in(), tenant.base + "operations/dead_letters.dismiss_all"
+    assert "4 dismissed" in answer(visitor, path, visitor.get(path)).text
+
+
+@pytest.mark.parametrize("name", ["pending.cancel_all", "intents.cancel_all_intents"])
+def test_a_count_that_has_grown_needs_a_second_confirmation(site: ConsoleSite, tenant: Tenant, name: str):
+    def add() -> None:
+        tenant.enqueue("orders")
+        insert_intent(site.access, tenant=tenant.name, idempotency_key=uuid4().hex)
+
+    for _ in range(2):
+        insert_intent(site.access, tenant=tenant.name, idempotency_key=uuid4().hex)
+    visitor, path = site.sign_in(), f"{tenant.base}operations/{name}"
+    first = visitor.get(path)
+    add()
+    second = answer(visitor, path, first)
+    assert second.find(r"any further matches\. \w+ (\d+) ") == ["3"]
+    assert tenant.changes() == []
+    add()  # A busy sender must not make the questions endless.
+    assert "4 cancelled" in answer(visitor, path, second).text
 
 
 @pytest.mark.parametrize("max_scanned", [2, 2000])

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import ANY, AsyncMock, Mock
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -293,7 +293,7 @@ def test_failures_are_listed_and_dismissed_across_the_operators_projects(publish
         assert seen == ["apollo", "zeus"]
         [item] = publisher.read(f"/v1/admin/{noun}", credential=operator).document["items"]
         assert item["project"] == "apollo"
-    assert publisher.read("/v1/admin/dead-letters/count", credential=both).document == {"count": 2}
+    assert publisher.read("/v1/admin/dead-letters/count", credential=both).document == {"count": 2, "untilMs": ANY}
     assert publisher.post("/v1/admin/dead-letters/dismiss", {}, credential=operator).document == {"dismissed": 1}
     assert publisher.post("/v1/admin/dead-letters/dismiss", {}, credential=both).document == {"dismissed": 1}
     assert publisher.read("/v1/admin/destinations?state=failing", credential=both).document["items"] == []

@@ -37,6 +37,7 @@ from postseal.database.pool import Part
 from postseal.errors import REPEATED_PAGE, TENANT_FENCED, AdminError, PostsealError, Refused, Unavailable
 from postseal.process import explaining_forced_exit, explaining_interruption, run_until_signal
 from postseal.registry.operation import (
+    HAS_GROWN,
     TENANT_HEADER,
     AnyOperation,
     Document,
@@ -183,8 +184,9 @@ def _call(
         if name in given
     }
     with database_errors(TRY_AGAIN):
-        is_confirmed = yes or _is_confirmed(operation, request, inputs, run)
-    request, if_unknown = _prepare_repeat(operation, request)
+        confirmed = request if yes else _confirm_request(operation, request, inputs, run)
+    is_confirmed = confirmed is not None
+    request, if_unknown = _prepare_repeat(operation, confirmed or request)
     result: Document = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
     advice, is_waiting, wait_error = if_unknown if is_confirmed else "", False, None
 
@@ -427,15 +429,22 @@ class Pager:
         self.request = msgspec.structs.replace(self.request, limit=limit, **{cursor: page.next})
 
 
-def _is_confirmed(operation: AnyOperation, request: Request, inputs: Document, run: Runner) -> bool:
-    """Ask the operation's question, and end the command on a no. Return False if there is nothing to change."""
-    if preview := operation.preview:
-        inputs = inputs | document_of(run(preview, preview.request_from(request)))
-        if inputs.get("count") == 0:
-            return False  # Rows that arrive after the count must not be changed without asking.
-    if operation.confirm:
-        confirm(str(render(operation.confirm, inputs)))
-    return True
+def _confirm_request(operation: AnyOperation, request: Request, inputs: Document, run: Runner) -> Request | None:
+    """Ask the operation's question, and end the command on a no. Return None if there is nothing to change."""
+    if not operation.confirm:
+        return request
+    read = operation.preview
+    preview = document_of(run(read, read.request_from(request)) if read else None)
+    if preview.get("count") == 0:
+        return None  # Rows that arrive after the count must not be changed without asking.
+    confirm(str(render(operation.confirm, inputs | preview)))
+    if "untilMs" in preview:
+        request = msgspec.structs.replace(request, until_ms=preview["untilMs"])
+    if read and "count" in preview:
+        current = document_of(run(read, read.request_from(request)))
+        if current["count"] > preview["count"]:
+            confirm(f"{HAS_GROWN} {render(operation.confirm, inputs | current)}")
+    return request
 
 
 def _wait_until_done(progress: AnyOperation, known: Document, run: Runner, wait_s: int) -> Document:

@@ -1,6 +1,7 @@
 """A form for every operation, derived from its request type. All changes that the console makes pass through here."""
 
 import hashlib
+import re
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -17,6 +18,7 @@ from postseal.http.routing import check_raw_data, max_request_bytes
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
+    HAS_GROWN,
     AnyOperation,
     Document,
     Field,
@@ -57,6 +59,7 @@ BUTTONS: Final = {
 INITIAL: Final = "initial_"
 """The query parameter `days` makes the field `days` read-only. `initial_days` only sets its initial value."""
 CURSORS: Final = {"after", "before", "limit"}
+CONFIRMED: Final = re.compile(r"(?P<digest>[0-9a-f]{64})_(?P<count>[0-9]{0,18})_(?P<until_ms>[0-9]{0,18})")
 
 _fields_of = cache(fields_of)
 
@@ -208,13 +211,9 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
 
     try:
         arguments = {"tenant": visit.operator.tenant_filter} | document_of(request)
-        digest = hashlib.sha256(msgspec.json.encode(request)).hexdigest()
-        if operation.confirm and not (is_submitted and texts.get("confirmed") == digest):
-            read = operation.preview
-            preview = arguments | document_of(await visit.run(read, read.request_from(request)) if read else None)
-            if preview.get("count") == 0:
-                return Page("form.html", **form, question="Nothing matches these filters.")
-            return Page("form.html", **form, question=render(operation.confirm, preview), digest=digest)
+        request, question = await _confirm_request(visit, operation, request, arguments)
+        if question:
+            return Page("form.html", **form, **question)
     except Refused as error:
         return Page("form.html", error.reason, **form, error=error.detail)
 
@@ -232,6 +231,35 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     failure = operation.failure(arguments | result) if operation.failure else None
     has_secret = issubclass(operation.result_type or object, SecretResult)
     return Page("form.html", **form, view=view, has_secret=has_secret, error=failure, next=result.get("next"))
+
+
+async def _confirm_request(
+    visit: Visit, operation: AnyOperation, request: Request, arguments: Document
+) -> tuple[Request, Document]:
+    """Return the request as far as it is confirmed, and the form's variables for a question that is still open.
+
+    The form returns the request's digest in `confirmed`, with the `count` and `untilMs` of the question's preview.
+    """
+    if not operation.confirm:
+        return request, {}
+    digest = hashlib.sha256(msgspec.json.encode(request)).hexdigest()
+    answer = CONFIRMED.fullmatch((visit.form or {}).get("confirmed", ""))
+    answer = answer if answer and answer["digest"] == digest else None
+    if answer and answer["until_ms"] and "until_ms" in operation.fields:
+        request = operation.validate(msgspec.structs.replace(request, until_ms=int(answer["until_ms"])))
+    if answer and not answer["count"]:
+        return request, {}
+
+    read = operation.preview
+    preview = document_of(await visit.run(read, read.request_from(request)) if read else None)
+    question, count = render(operation.confirm, arguments | preview), preview.get("count", "")
+    if answer:
+        if (count or 0) <= int(answer["count"]):
+            return request, {}
+        question, count = f"{HAS_GROWN} {question}", ""
+    if count == 0:
+        return request, {"question": "Nothing matches these filters."}
+    return request, {"question": question, "confirmed": f"{digest}_{count}_{preview.get('untilMs', '')}"}
 
 
 def _check_size(operation: AnyOperation, form: Mapping[str, str], max_payload_bytes: int) -> None:

@@ -47,6 +47,7 @@ from postseal.registry.operation import (
     decode_rows,
     doc,
     from_milliseconds,
+    milliseconds,
     operation,
 )
 from postseal.settings import MAX_ATTEMPTS
@@ -90,11 +91,6 @@ class DeadFilter(Request):
         return "destination" if self.destination else "code" if self.code else "project"
 
 
-async def _fetch_count(connection: Connection, statement: LiteralString, parameters: dict[str, Any]) -> int:
-    [[count, *_]] = await (await execute_indexed(connection, statement, parameters)).fetchall()
-    return count
-
-
 _IN_PERIOD: LiteralString = """
     s.settled_at >= coalesce(%(since)s::timestamptz, '-infinity')
     AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
@@ -107,7 +103,7 @@ _HAS_CODE: LiteralString = f"s.code = %(code)s AND {_IN_PERIOD}"
 _IN_DESTINATIONS: LiteralString = """
 FROM destinations d
 CROSS JOIN LATERAL (
-    SELECT FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream AND {matches}
+    SELECT s.settled_at FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream AND {matches}
     ORDER BY s.settled_at LIMIT %(most)s
 ) AS dead
 WHERE {scope}
@@ -116,7 +112,7 @@ WHERE {scope}
 _IN_PROJECTS: LiteralString = """
 FROM projects p
 CROSS JOIN LATERAL (
-    SELECT FROM settlements s WHERE s.tenant = p.tenant AND s.project = p.project AND {matches}
+    SELECT s.settled_at FROM settlements s WHERE s.tenant = p.tenant AND s.project = p.project AND {matches}
     ORDER BY s.settled_at LIMIT %(most)s
 ) AS dead
 WHERE p.tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
@@ -141,7 +137,11 @@ PROJECTS = _in_scope("""
 SELECT DISTINCT tenant, project {from} AND (tenant, project) >= (%(after_tenant)s, %(after_project)s)
 ORDER BY tenant, project
 """)
-COUNT = _in_scope("SELECT count(*) FROM (SELECT {from} LIMIT %(most)s) AS counted")
+# A dead letter's time is in the future if the clock has been set back.
+COUNT = _in_scope("""
+SELECT count(*), least(%(until)s::timestamptz, greatest(statement_timestamp(), max(settled_at)) + interval '1 ms')
+FROM (SELECT dead.settled_at {from} LIMIT %(most)s) AS counted
+""")
 
 
 async def _find_projects(
@@ -154,6 +154,12 @@ async def _find_projects(
     return await (await execute_indexed(operator.connection, PROJECTS[filters.index], parameters)).fetchall()
 
 
+class DeadLetterCount(MatchCount):
+    """The number of matches, up to 100,000. Pass `untilMs` to a bulk change to exclude later dead letters."""
+
+    until_ms: int
+
+
 @operation(
     "GET",
     *admin_paths("dead-letters/count"),
@@ -161,12 +167,13 @@ async def _find_projects(
     command="dead-letter count [TENANT] [PROJECT]",
     show=format_count,
 )
-async def count_dead_letters(operator: Operator, request: DeadFilter) -> MatchCount:
+async def count_dead_letters(operator: Operator, request: DeadFilter) -> DeadLetterCount:
     """Count dead letters."""
     scope = Scope.of(operator, request.project, request.destination)
     await scope.require_destination(operator.connection)
     parameters = request.parameters(**scope.parameters(), most=MAX_COUNTED)
-    return MatchCount(await _fetch_count(operator.connection, COUNT[request.index], parameters))
+    [(count, until)] = await (await execute_indexed(operator.connection, COUNT[request.index], parameters)).fetchall()
+    return DeadLetterCount(count, milliseconds(until))
 
 
 class DeadLettersQuery(DeadFilter):
@@ -591,7 +598,8 @@ async def dismiss_some(
 async def dismiss(operator: Operator, request: OneDelivery) -> None:
     """Cancel a dead letter, so that it is never sent."""
     parameters = {"tenant": operator.tenant, "project": request.project, "delivery": UUID(request.delivery)}
-    if not await _fetch_count(operator.connection, DISMISS_ONE, parameters):
+    [(dismissed, *_)] = await (await execute_indexed(operator.connection, DISMISS_ONE, parameters)).fetchall()
+    if not dismissed:
         raise await _explain_failure(operator, request)
     await operator.audit("dead-letter.dismiss", request.project, delivery=request.delivery)
 

@@ -46,6 +46,8 @@ ROWS_PER_PERMIT: Final = 10
 DEFAULT_LIMIT: Final = 100
 ROWS_PER_STEP: Final = 1000
 NONCE_LIFETIME: Final = timedelta(hours=12)
+HAS_GROWN: Final = "The number has grown, and the change will also include any further matches."
+"""Begins a second question. It sets no limit, because a busy sender would otherwise make the questions endless."""
 
 
 class Request(Struct, rename="camel", forbid_unknown_fields=True):
@@ -550,7 +552,10 @@ class Operation(Generic[In, Out]):
     confirm: str | Callable[[Document], str] | None = None
     """The question that the command asks unless it gets `--yes`."""
     preview: "Operation[Any, Any] | None" = None
-    """A GET whose result `confirm` can use. If the result has a `count` of 0, the command changes nothing."""
+    """A GET whose result `confirm` can use. If the result has a `count` of 0, the command changes nothing.
+
+    The result's `untilMs` limits the confirmed request. A `count` that has still grown leads to a second question.
+    """
     progress: "Operation[Any, Any] | None" = None
     """A GET that `--wait` repeats until its result is `done`. That result is then added to the output."""
     failure: Callable[[Document], str | None] | None = None
