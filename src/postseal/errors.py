@@ -18,6 +18,7 @@ NEXT_RUN_RETRIES: Final = "The next run retries. If this persists,"  # Replaces 
 UNKNOWN_PATH: Final = "there is no such path: see /docs"  # Clients recognise this detail of `not_found`.
 INVALID_JSON: Final = "is not valid JSON"  # Clients recognise this end of a detail of `request_invalid`.
 TENANT_FENCED: Final = "the tenant is moving, has moved to another cell, is being deleted, or was deleted"
+PARTLY_DONE: Final = "The change may be partly done. Repeating it is safe"
 PORT_IN_USE: Final = "Stop the other program, or choose another port with {option}."
 REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
 
@@ -151,6 +152,15 @@ class Unavailable(PostsealError):
         super().__init__(*args)
         self.for_log = for_log
         self.is_fenced = is_fenced
+
+    @property
+    def notes(self) -> str:
+        """The sentences from `add_note`, which say what the failure has left behind."""
+        return ". ".join(dict.fromkeys(getattr(self, "__notes__", [])))
+
+    def with_notes(self, problem: str) -> str:
+        """Return `problem`, followed by any notes."""
+        return f"{problem.rstrip('.')}. {self.notes}" if self.notes else problem
 
 
 class DatabaseBusy(Unavailable):

@@ -11,6 +11,8 @@ from fleet import issue
 from orders import new_recipient
 from outgoing import decision, insert_intent, new_destination, require_whole, signing_key
 from postseal.database.access import Access
+from postseal.delivery import dead_letters
+from postseal.errors import DatabaseBusy, TenantFenced
 from postseal.wire import ed25519
 
 
@@ -84,3 +86,15 @@ def test_only_a_count_that_has_grown_needs_a_second_confirmation(
     monkeypatch.setattr("postseal.cli.operations.confirm", confirm)
     assert on_database("delivery", "cancel", "--all").text == f"{2 + added} cancelled\n"
     assert questions == [f"Cancel {count} deliveries?" for count in sorted({2, 2 + added})]
+
+
+@pytest.mark.parametrize("failure", [DatabaseBusy, TenantFenced])
+def test_an_interrupted_bulk_change_says_that_it_is_partly_done(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, failure: type[Exception]
+):
+    async def fail(*_: object, **__: object) -> int:
+        raise failure
+
+    new_recipient(access).kill()
+    monkeypatch.setattr(dead_letters, "dismiss_some", fail)
+    assert "partly done. Repeating it is safe" in on_database("dead-letter", "dismiss", "acme", "--all", "--yes").why

@@ -14,19 +14,21 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from console_site import NOTE, ConsoleSite, Reply, Tenant, Visitor
+from console_site import NOTE, ConsoleSite, Reply, Tenant, Visitor, request
 
-from fleet import as_owner
+from fleet import as_owner, issue
 from outgoing import decision, insert_intent, new_destination
 from postseal.console import audit, deliveries, events, forms, rendering, visit
 from postseal.console.app import RUNNING_PAGES
 from postseal.console.now import axis_top
 from postseal.consumer import Commands, Feed
+from postseal.database.pool import BUSY
+from postseal.delivery import dead_letters
 from postseal.device import Device
 from postseal.device.enrolment import enrol
 from postseal.device.events import make_heartbeat
 from postseal.device.home import Home
-from postseal.errors import AdminError, Refused, Unreachable
+from postseal.errors import AdminError, DatabaseBusy, Refused, Unreachable
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
 from postseal.registry.signing_keys import folder_of
@@ -163,6 +165,29 @@ def test_a_count_that_has_grown_needs_a_second_confirmation(site: ConsoleSite, t
     assert tenant.changes() == []
     add()  # A busy sender must not make the questions endless.
     assert "4 cancelled" in answer(visitor, path, second).text
+
+
+def test_an_interrupted_bulk_change_says_that_it_is_partly_done(
+    site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    dismiss_some = dead_letters.dismiss_some
+
+    async def fail_after_one(*arguments: Any, limit: int, scan: dead_letters.Scan) -> int:
+        if scan.after:
+            raise DatabaseBusy(BUSY)
+        return await dismiss_some(*arguments, limit=min(limit, 1), scan=scan)
+
+    monkeypatch.setattr(dead_letters, "dismiss_some", fail_after_one)
+    visitor, path = site.sign_in(), tenant.base + "operations/dead_letters.dismiss_all"
+    token = issue(site.access, tenant.name, None, ["apollo"], "operator").reveal()
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    for reply in (
+        answer(visitor, path, visitor.get(path)),
+        request(site.api_url, "/v1/admin/dead-letters/dismiss", b"{}", headers),
+    ):
+        assert (reply.status, "partly done. Repeating it is safe" in reply.text) == (503, True)
+        assert "check the state" not in reply.text
+    assert tenant.changes().count("dead-letter.dismiss") == 2
 
 
 @pytest.mark.parametrize("max_scanned", [2, 2000])

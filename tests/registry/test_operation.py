@@ -139,3 +139,16 @@ def test_only_reasons_bring_free_text_into_the_audit_log() -> None:
         if field.annotation != AuditReason
     }
     assert unchecked == {"login", "url", "envelope", "kind", "public_key"}
+
+
+def test_a_change_in_several_transactions_is_resumable_unless_a_repeat_could_add_something() -> None:
+    changes = [each for each in load_operations() if each.method == "POST" and each.changes_state and not each.atomic]
+    assert {" ".join(each.command.split()[:2]) for each in changes if not each.resumable} == {
+        "broadcast send",
+        "command send",
+        "delivery enqueue",
+        "delivery enqueue-signed",
+        "key create",
+        "key rotate",
+        "rejected-event retry",
+    }

@@ -34,7 +34,7 @@ from postseal.cli.output import (
 )
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
-from postseal.errors import REPEATED_PAGE, TENANT_FENCED, AdminError, PostsealError, Refused, Unavailable
+from postseal.errors import PARTLY_DONE, REPEATED_PAGE, TENANT_FENCED, AdminError, PostsealError, Refused, Unavailable
 from postseal.process import explaining_forced_exit, explaining_interruption, run_until_signal
 from postseal.registry.operation import (
     HAS_GROWN,
@@ -547,6 +547,8 @@ class RemoteService:
             # The key matters if the move began between two transactions of the operation.
             if (document := arguments.get("document")) and (key := document.get("idempotencyKey")):
                 advice += f". Repeat the command only with --idempotency-key {key}"
+            if PARTLY_DONE in str(error):
+                advice += f". {PARTLY_DONE}"
             raise RemoteUnavailable(f"{TENANT_FENCED}: {advice}") from None
 
 

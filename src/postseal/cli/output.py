@@ -172,16 +172,14 @@ def database_errors(advice: str) -> Generator[None]:
     try:
         yield
     except TenantFenced as error:
-        fail(
-            f"{error}: see its state in `postseal tenant list`. After a move, run the command in the tenant's new cell"
-        )
+        advice = "see its state in `postseal tenant list`. After a move, run the command in the tenant's new cell"
+        fail(error.with_notes(f"{error}: {advice}"))
     except WritesRefused as error:
-        fail(str(error))
+        fail(error.with_notes(str(error)))
     except Unavailable as error:
         # A command prints no log, so it names the cause itself.
         cause = error.__cause__ or error.__context__
-        notes = ". ".join(dict.fromkeys(getattr(error, "__notes__", [])))
-        advice, remedies = (notes, {}) if notes else (advice, REMEDIES)
+        advice, remedies = (error.notes, {}) if error.notes else (advice, REMEDIES)
         fail(_explain_database_error(cause, advice, remedies) or f"{str(error).rstrip('.')}. {advice}")
     except Exception as error:
         if explanation := _explain_database_error(error, advice, REMEDIES):

@@ -285,7 +285,7 @@ def _unquote(text: bytes) -> str:
 def _error_page(template: str, error: Refused | Unavailable) -> Page:
     if isinstance(error, Unavailable):
         advice = "If you searched, narrow the filters. If you made a change, check the state before you repeat it."
-        return Page(template, Reason.UNAVAILABLE, error=f"{str(error).rstrip('.')}. {advice}")
+        return Page(template, Reason.UNAVAILABLE, error=f"{str(error).rstrip('.')}. {error.notes or advice}")
     return Page(template, error.reason, error=error.detail)
 
 

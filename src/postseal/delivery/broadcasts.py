@@ -378,6 +378,7 @@ CROSS JOIN LATERAL (
     "POST",
     PATH + "/{broadcast}/cancel",
     atomic=False,
+    resumable=True,
     sends=True,
     for_senders=True,
     command="broadcast cancel TENANT PROJECT BROADCAST...",

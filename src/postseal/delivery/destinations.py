@@ -386,6 +386,7 @@ SELECT FROM destination_health WHERE tenant = %(tenant)s AND stream = %(stream)s
     PATH + "/{destination}/change",
     errors=[Reason.CONFLICT],
     atomic=False,
+    resumable=True,
     command="destination change TENANT PROJECT DESTINATION",
     show=_summary,
 )
@@ -519,6 +520,7 @@ SELECT FROM alert_feeds WHERE tenant = %(tenant)s AND project = %(project)s AND 
     "POST",
     PATH + "/{destination}/delete",
     atomic=False,
+    resumable=True,
     command="destination delete TENANT PROJECT DESTINATION...",
     preview=list_destinations,
     confirm="Delete destination {destination} with {items[0][pending]} pending deliveries, "

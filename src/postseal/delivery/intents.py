@@ -135,6 +135,7 @@ async def count_intents(operator: Operator, request: IntentFilter) -> MatchCount
     *admin_paths("intents/cancel"),
     checks_projects=True,
     atomic=False,
+    resumable=True,
     command="intent cancel [TENANT] [PROJECT]",
     preview=count_intents,
     confirm="Remove {count} intents?",

@@ -374,6 +374,7 @@ def _format_due(result: Document) -> str:
     *admin_paths("deliveries/send-now"),
     checks_projects=True,
     atomic=False,
+    resumable=True,
     command="delivery send-now [TENANT] [PROJECT] --all",
     show=_format_due,
 )
@@ -430,6 +431,7 @@ def confirm_count(verb: str, noun: str) -> Callable[[Document], str]:
     *admin_paths("deliveries/cancel"),
     checks_projects=True,
     atomic=False,
+    resumable=True,
     command="delivery cancel [TENANT] [PROJECT] --all",
     preview=count_pending,
     confirm=confirm_count("Cancel", "deliveries"),

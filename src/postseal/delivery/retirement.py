@@ -54,6 +54,7 @@ class _Destination(Struct):
     errors=[Reason.CONFLICT],
     checks_projects=True,
     atomic=False,
+    resumable=True,
     command="device retire TENANT DEVICE...",
     show="device {device} of tenant {tenant} retired",
 )

@@ -360,6 +360,7 @@ def _view(result: Document) -> str:
 @operation(
     "POST",
     atomic=False,
+    resumable=True,
     command="sweep --once",
     preview=count_deletable,
     confirm="Payloads known to have expired: {expired:,}. Delete them, and any others that the sweep finds expired?",

@@ -194,7 +194,7 @@ class App:
             case Refused():
                 refused = error
             case Unavailable():
-                refused = Refused(Reason.UNAVAILABLE, str(error))
+                refused = Refused(Reason.UNAVAILABLE, error.with_notes(str(error)))
             case psycopg.Error() if error.sqlstate in ADVICE:  # The pool has logged the remedy.
                 refused = Refused(Reason.UNAVAILABLE, UNUSABLE)
             case _:

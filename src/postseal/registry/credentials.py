@@ -344,6 +344,7 @@ ORDER BY created_at DESC, credential_id DESC LIMIT %(limit)s
 @operation(
     "POST",
     atomic=False,
+    resumable=True,
     command="credential revoke TENANT --all",
     confirm="Revoke all matching credentials of tenant {tenant}?",
     show="{revoked} revoked",

@@ -355,6 +355,7 @@ FROM page ORDER BY device DESC, code_hash DESC LIMIT 1
 @operation(
     "POST",
     atomic=False,
+    resumable=True,
     command="device withdraw TENANT --all",
     confirm="Withdraw all unused codes and fleet codes of tenant {tenant}?",
     show="{withdrawn} withdrawn",

@@ -33,7 +33,7 @@ from psycopg import AsyncCursor
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.database.timestamps import LATEST
-from postseal.errors import AdminError, Reason, Refused, TenantFenced, plain_rule
+from postseal.errors import PARTLY_DONE, AdminError, Reason, Refused, TenantFenced, Unavailable, plain_rule
 from postseal.limits import pause_if_busy, share_of
 from postseal.registry import OPERATION_MODULES
 from postseal.sensitive import SENSITIVE
@@ -530,6 +530,8 @@ class Operation(Generic[In, Out]):
     """The operation needs an operator of all projects, although its request names a project."""
     atomic: bool = True
     """If False, the function opens its own transactions with `Operator.transact`."""
+    resumable: bool = False
+    """A failure can leave the change partly done, and the same request completes it. The error says so."""
     may_do_nothing: bool = False
     """If False, an atomic POST that wrote no audit event counts as a bug and is rolled back."""
     changes_state: bool = True
@@ -625,7 +627,12 @@ class Operation(Generic[In, Out]):
             # The request now holds no connection, so the tenant's limit on connections does not slow it down.
             if operator.tenant_filter:
                 await share_of(operator.tenant_filter).begin()
-            return await self.function(operator, request)
+            try:
+                return await self.function(operator, request)
+            except Unavailable as error:
+                if self.resumable:
+                    error.add_note(PARTLY_DONE)
+                raise
 
         async def run(operator: Operator) -> Out:
             await self._begin(operator, request, nonce)
