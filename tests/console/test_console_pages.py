@@ -190,6 +190,21 @@ def test_an_interrupted_bulk_change_says_that_it_is_partly_done(
     assert tenant.changes().count("dead-letter.dismiss") == 2
 
 
+def test_a_page_of_a_fenced_tenant_points_to_its_state(site: ConsoleSite, tenant: Tenant):
+    visitor = site.sign_in()
+    tenant.sql("INSERT INTO fences VALUES (%s, 'leaving', gen_random_uuid(), 2)")
+    reply = visitor.get(tenant.base + "now")
+    tenant.sql("DELETE FROM fences WHERE tenant = %s")
+    assert (reply.status, "postseal tenant list" in reply.text, "filters" in reply.text) == (503, True, False)
+
+
+@pytest.mark.parametrize("state", ["dead", "pending", "unsigned"])
+def test_deliveries_without_a_project_lead_to_the_projects(site: ConsoleSite, sample: Tenant, state: str):
+    """The list was empty, and its bulk changes named the project `-`."""
+    reply = site.sign_in().get(f"/{sample.name}/-/deliveries?state={state}")
+    assert reply.headers["Location"] == f"/{sample.name}/-/projects"
+
+
 @pytest.mark.parametrize("max_scanned", [2, 2000])
 def test_deliveries_are_filtered_and_paged(
     site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch, max_scanned: int

@@ -21,7 +21,7 @@ from postseal.console.sessions import LINK_PREFIX, Grant, Sessions, csrf_token
 from postseal.console.visit import NONE, Page, Visit, operations
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import POOL_WAIT_S, Shares
-from postseal.errors import Reason, Refusal, Refused, StartupError, Unavailable
+from postseal.errors import DatabaseBusy, Reason, Refusal, Refused, StartupError, Unavailable
 from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
 from postseal.http.routing import LARGE_BODY_BYTES, Route
@@ -284,8 +284,12 @@ def _unquote(text: bytes) -> str:
 
 def _error_page(template: str, error: Refused | Unavailable) -> Page:
     if isinstance(error, Unavailable):
-        advice = "If you searched, narrow the filters. If you made a change, check the state before you repeat it."
-        return Page(template, Reason.UNAVAILABLE, error=f"{str(error).rstrip('.')}. {error.notes or advice}")
+        advice = error.notes or "If you made a change, check the state before you repeat it."
+        if error.is_fenced:
+            advice = error.with_notes("See its state in `postseal tenant list`. After a move, use its new cell.")
+        elif isinstance(error, DatabaseBusy) and not error.notes:
+            advice = f"If you searched, narrow the filters. {advice}"
+        return Page(template, Reason.UNAVAILABLE, error=f"{str(error).rstrip('.')}. {advice}")
     return Page(template, error.reason, error=error.detail)
 
 

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from postseal.console.rendering import redirect
-from postseal.console.visit import PAGE_ROWS, Page, Visit
+from postseal.console.visit import NONE, PAGE_ROWS, Page, Visit
 from postseal.database.pool import Connection
 from postseal.delivery.commands import OneCommand, show_command
 from postseal.delivery.deliveries import DeliveryDetails, TenantDelivery, show_delivery
@@ -210,6 +210,8 @@ async def list_page(visit: Visit, query: DeliveryQuery) -> Page | Response:
         with suppress(AdminError):
             found = await visit.run(show_delivery, TenantDelivery(query.search))
             return redirect(visit.url(f"deliveries/{found.delivery}"))
+    if visit.project == NONE:
+        return redirect(visit.url("projects"))
     if query.state == "unsigned":
         request = list_intents.request_type(project=visit.project, destination=query.destination, limit=PAGE_ROWS)
         rows, cursor = (await visit.run(list_intents, request)).items, None
