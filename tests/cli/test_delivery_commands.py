@@ -7,7 +7,7 @@ import pytest
 from ran import Cli, Ran
 from running import on, started
 
-from fleet import issue
+from fleet import as_owner, issue
 from orders import new_recipient
 from outgoing import decision, insert_intent, new_destination, require_whole, signing_key
 from postseal.database.access import Access
@@ -98,3 +98,13 @@ def test_an_interrupted_bulk_change_says_that_it_is_partly_done(
     new_recipient(access).kill()
     monkeypatch.setattr(dead_letters, "dismiss_some", fail)
     assert "partly done. Repeating it is safe" in on_database("dead-letter", "dismiss", "acme", "--all", "--yes").why
+
+
+def test_an_interrupted_bulk_change_keeps_the_remedy_for_its_cause(on_database: Cli, access: Access):
+    new_recipient(access).kill()
+    with as_owner(access) as owner:
+        owner.execute("CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END'")
+        owner.execute("CREATE TRIGGER fail BEFORE UPDATE ON settlements EXECUTE FUNCTION fail()")
+    why = on_database("dead-letter", "dismiss", "acme", "--all", "--yes").why
+    assert "Free some space" in why
+    assert "partly done. Repeating it is safe" in why

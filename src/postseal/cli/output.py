@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import Any, NoReturn, cast
 from uuid import UUID
 
-from postseal.errors import PORT_IN_USE, PostsealError, TenantFenced, Unavailable, WritesRefused
+from postseal.errors import PARTLY_DONE, PORT_IN_USE, PostsealError, TenantFenced, Unavailable, WritesRefused
 
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
@@ -167,7 +167,7 @@ def one_line_errors() -> Generator[None]:
 def database_errors(advice: str) -> Generator[None]:
     """Report the database's errors like `one_line_errors`. `advice` follows an error that has no remedy of its own.
 
-    Notes on Unavailable replace both the advice and the remedy.
+    Notes on Unavailable replace the advice. They also replace the remedy, unless they say that a repeat is safe.
     """
     try:
         yield
@@ -179,7 +179,8 @@ def database_errors(advice: str) -> Generator[None]:
     except Unavailable as error:
         # A command prints no log, so it names the cause itself.
         cause = error.__cause__ or error.__context__
-        advice, remedies = (error.notes, {}) if error.notes else (advice, REMEDIES)
+        advice, may_repeat = error.notes or advice, error.notes in ("", PARTLY_DONE)
+        remedies = {state: error.with_notes(remedy) for state, remedy in REMEDIES.items() if may_repeat}
         fail(_explain_database_error(cause, advice, remedies) or f"{str(error).rstrip('.')}. {advice}")
     except Exception as error:
         if explanation := _explain_database_error(error, advice, REMEDIES):
