@@ -200,8 +200,13 @@ with Device(home) as device:
     assert (output[0], output[-1]) == ("failed", "sent")
 
 
+@pytest.mark.parametrize("key", [None, "new"])
 def test_a_send_that_waits_for_the_keyring_says_so_and_holds_no_lock(
-    kept_home: Path, ring: PlaintextKeyring, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    kept_home: Path,
+    ring: PlaintextKeyring,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    key: str | None,
 ):
     """Regression: an unanswered unlock dialog kept other processes from uploading signed events."""
     was_locked, get_password = list[bool](), ring.get_password
@@ -214,8 +219,16 @@ def test_a_send_that_waits_for_the_keyring_says_so_and_holds_no_lock(
     monkeypatch.setattr("postseal.device.identity.KEYRING_NOTICE_S", 0.0)
     monkeypatch.setattr(ring, "get_password", wait_for_notice)
     with Device(kept_home) as device:
-        send(device, 1)
+        send(device, 1, idempotency_key=key)
     assert was_locked == [False]
+
+
+def test_a_repeated_send_needs_no_keyring(kept_home: Path):
+    with Device(kept_home) as device:
+        sent = send(device, 1, idempotency_key="first")
+    keyring.set_keyring(ForgetfulKeyring())
+    with Device(kept_home) as device:
+        assert send(device, 1, idempotency_key="first") == sent
 
 
 def test_a_key_in_another_backend_is_not_called_lost_and_nothing_changes(

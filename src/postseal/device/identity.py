@@ -159,10 +159,10 @@ class KeyStore:
             raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
         return self._cache.setdefault(keyid, key)
 
-    def preload(self, store: Store) -> None:
-        """Fetch the first key from a keyring before a transaction, so that no lock is held while the keyring waits."""
-        if self._keyring and not self._cache:
-            self.find(read_identity(store).keyid)
+    @property
+    def may_wait(self) -> bool:
+        """Whether the next `find` is the first to ask a keyring, which may wait for a password."""
+        return bool(self._keyring and not self._cache)
 
     def is_signature_wrong(self, payload: bytes, keyid: str, signature: bytes) -> bool:
         """Whether the key gives the payload another signature. False if the key is unusable."""

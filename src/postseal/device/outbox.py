@@ -19,7 +19,7 @@ import msgspec
 from postseal.device.database import Damaged
 from postseal.device.events import Event, EventWriter, PendingEvent, Sent, read_member
 from postseal.device.home import interruptible
-from postseal.device.identity import KeyStore
+from postseal.device.identity import KeyStore, read_identity
 from postseal.device.logs import log
 from postseal.device.repair import PAGE
 from postseal.device.store import COPY_RATIO, RESERVE_BYTES, Store, retry_repaired
@@ -216,7 +216,8 @@ class Outbox:
     @retry_repaired
     def add(self, events: Sequence[Event]) -> list[Sent]:
         """Store all events durably, or none. See `Device.send` for the errors."""
-        self._keys.preload(self._store)
+        if self._keys.may_wait and not all(map(self._is_repeat, events)):  # Wait before the write lock is taken.
+            self._keys.find(read_identity(self._store).keyid)
         pages, refusals, sent = sum(map(_estimate_pages, events)), dict[str, OutboxFull](), list[Sent]()
         try:
             # `pages` is a high estimate. If that many do not fit, `growing` checks the events' real size.
@@ -232,6 +233,12 @@ class Outbox:
                 raise self._name_rejected(error) from None
             raise
         return sent
+
+    def _is_repeat(self, event: Event) -> bool:
+        """Whether a project has the event's idempotency key. A repeat needs no private key."""
+        select = "SELECT 1 FROM streams CROSS JOIN events USING (project) WHERE idempotency_key = ?"
+        key = event.idempotency_key
+        return isinstance(key, str) and key.isascii() and bool(self._store.query(select, key))
 
     def _list_competing(self, new_bytes: int = 0) -> list[Stream]:
         """Return the open streams if there are several, and the outbox is nearly full."""
