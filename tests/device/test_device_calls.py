@@ -737,6 +737,19 @@ def test_a_peer_that_hangs_up_during_an_upload_is_heard(
         client.request("POST", "/", bytes(32 << 20), {}, 0)  # The socket buffers cannot hold this body.
 
 
+def test_a_silent_hang_up_during_an_upload_is_described_in_words():
+    def hang_up(connection: socket.socket) -> None:
+        connection.recv(1)
+        connection.close()
+
+    with (
+        listening(hang_up) as port,
+        closing(client_of(port, "http")) as client,
+        pytest.raises(RequestLost, match="it closed the connection without a response"),
+    ):
+        client.request("POST", "/", bytes(32 << 20), {}, 0)
+
+
 @pytest.mark.parametrize(("name", "is_right"), [("IP:127.0.0.1", True), ("DNS:other.example.net", False)])
 def test_tls_is_verified_before_anything_is_sent(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_right: bool

@@ -566,4 +566,6 @@ def _describe(error: Exception) -> str:
     """Describe a network error without quoting any transmitted data."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not valid ({getattr(error, 'verify_message', error)})"
+    if isinstance(error, http.client.RemoteDisconnected):
+        return "it closed the connection without a response"
     return "timed out" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or type(error).__name__
