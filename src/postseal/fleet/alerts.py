@@ -182,8 +182,7 @@ WHERE d.tenant = %(tenant)s AND d.mode = 'push'
 """
 DESTINATION_FAILS: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
-       concat('fails with ', h.last_code, ': check the receiver with `postseal destination test`',
-              CASE WHEN d.disabled_at IS NOT NULL THEN ', then run `postseal destination enable`' END)
+       concat('fails with ', h.last_code, ': check the receiver with `postseal destination test`')
 {PUSH_DESTINATIONS}
   AND (d.disabled_reason = 'gone' OR (d.disabled_at IS NULL AND {FAILING}))
 """
@@ -658,7 +657,7 @@ class Evaluator:
                 _log.warning("alerts_not_pushed", tenant=operator.tenant, code=EnqueueCode.DESTINATION_UNKNOWN.value)
                 return
             outbox = self._outbox
-            if webhook.has_disk_alert:  # A full disk must not stop its own alert. Later alerts would use up the disk.
+            if webhook.has_disk_alert:  # A full disk must not stop its own alert. Later batches wait for space.
                 outbox = self._outbox_ignoring_disk
                 await outbox.gate.refresh(outbox.database)
             # An alert about the webhook would add to the failures that it reports.
