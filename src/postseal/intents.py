@@ -20,6 +20,7 @@ from datetime import datetime
 from typing import Any, Final, LiteralString
 from uuid import UUID, uuid4
 
+_LATEST_EXPIRY_S: Final = 4_102_444_800  # 2100-01-01, the limit of the column
 _COLUMNS: Final = "tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at"
 # The parameters are text, so that a connection's codecs for uuid, json and timestamptz cannot change them.
 _INSERT: Final = (
@@ -96,8 +97,10 @@ def intent(
     """Create an intent with a new delivery id. `data` is the payload data, including `kind`.
 
     Repeating `idempotency_key` with the same content sends nothing new. Raises ValueError if `expires_at` has no time
-    zone.
+    zone, or is not between 1970 and 2100-01-01.
     """
     if expires_at is not None and expires_at.tzinfo is None:
         raise ValueError("expires_at needs a time zone")
+    if expires_at is not None and not 0 <= expires_at.timestamp() <= _LATEST_EXPIRY_S:
+        raise ValueError("expires_at must be between 1970 and 2100-01-01: omit it if the delivery should not expire")
     return Intent(tenant, project, destination, data, idempotency_key, attempt_limit, expires_at, uuid4())

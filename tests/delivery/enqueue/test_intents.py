@@ -299,6 +299,12 @@ def test_expiry_needs_a_time_zone() -> None:
         intent("acme", "apollo", "orders", decision(), "key:00000001", expires_at=datetime(2030, 1, 1))  # noqa: DTZ001
 
 
+@pytest.mark.parametrize("year", [1, 1969, 2101, 9999])
+def test_an_expiry_out_of_range_fails_before_the_insert(year: int) -> None:
+    with pytest.raises(ValueError, match="between 1970 and 2100"):
+        intent("acme", "apollo", "orders", decision(), "key:00000001", expires_at=datetime(year, 1, 1, tzinfo=UTC))
+
+
 def test_non_ascii_text_is_not_inflated(application: Application) -> None:
     one = new_intent(data={"kind": "x", "text": "ж" * 2000, "more": "漢" * 1000})
     application.insert(one)
