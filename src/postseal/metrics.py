@@ -137,7 +137,7 @@ class Metrics:
             "overdue_s": gauge("overdue_seconds", "Longest wait of a due delivery or webhook"),
             "dead_letters": gauge("dead_letters", "Dead letters"),
             "intents": gauge("intents", "Intents and broadcast commands awaiting the outbox relay"),
-            "intent_age_s": gauge("intent_age_seconds", "Age of the oldest counted intent"),
+            "intent_age_s": gauge("intent_age_seconds", "Age of the oldest intent that is not abandoned"),
             "streams": gauge("streams_read", "Streams scanned for gaps"),
             "streams_with_gaps": gauge("streams_with_gaps", "Streams missing a sequence below their highest"),
             "missing_sequences": gauge("missing_sequences", "Sequences missing from streams"),

@@ -29,6 +29,7 @@ from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.queue import HEAD
+from postseal.delivery.relay import IS_BLOCKING
 from postseal.delivery.schedule import DUE_PUSHES, PUSH_STREAMS
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
@@ -145,15 +146,16 @@ FROM (SELECT tenant, stream, highest, disabled_at FROM destinations LIMIT %(limi
 JOIN destination_health h USING (tenant, stream)
 """.replace("{failing}", FAILING)
 
+# An abandoned intent has no age, because it would hide every later stall.
 READ_INTENTS: LiteralString = """
 SELECT count(*) AS intents, coalesce(extract(epoch FROM clock_timestamp() - min(created_at)), 0)::float8 AS intent_age_s
 FROM (
-    (SELECT created_at FROM intents LIMIT %(limit)s)
+    (SELECT CASE WHEN isfinite(due_at) OR {is_blocking} THEN created_at END AS created_at FROM intents LIMIT %(limit)s)
     UNION ALL
     SELECT (SELECT created_at FROM broadcasts WHERE (tenant, number) = (q.tenant, q.number) AND request IS NOT NULL)
     FROM (SELECT tenant, number FROM broadcast_queue LIMIT %(limit)s) AS q
 ) AS counted
-"""
+""".replace("{is_blocking}", IS_BLOCKING)
 
 # Time during which a receiver asked for a pause does not count.
 # A failing destination gets only rare probes, so its wait starts at the last one.

@@ -95,7 +95,8 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
         )
         owner.execute(
             "INSERT INTO intents (tenant, project, destination, idempotency_key, data, created_at, due_at)"
-            " VALUES ('acme', 'apollo', 'erp', 'key:0001', '{}', now() - interval '30 s', now() + interval '1 h')"
+            " VALUES ('acme', 'apollo', 'erp', 'key:0001', '{}', now() - interval '30 s', now() + interval '1 h'),"
+            " ('acme', 'apollo', 'erp', 'abandoned', '{}', now() - interval '2 h', 'infinity')"
         )
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
@@ -105,7 +106,7 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
         assert shown(service, "failing_destinations") == 1
         assert 120 <= (shown(service, "overdue_seconds") or 0) < 3600
         assert shown(service, "dead_letters") == 1
-        assert shown(service, "intents") == 1
+        assert shown(service, "intents") == 2
         assert 30 <= (shown(service, "intent_age_seconds") or 0) < 3600
 
 
