@@ -207,7 +207,9 @@ async def test_alerts_name_the_remedy_for_a_rejection_and_an_unread_subscription
         INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now() - interval '1 hour', false)"""
     await watched.evaluate(unread, WAIT)
     details = {each.subject: each.detail for each in (await alerts.list_alerts(watched.operator, AlertQuery())).items}
-    assert details["destination/sensor"].endswith("a rejection is final, so run `postseal dead-letter dismiss`")
+    assert details["destination/sensor"].endswith(
+        "a rejection is final, so run `postseal dead-letter dismiss --code rejected`"
+    )
     assert details["subscription/billing"].endswith("or run `postseal subscription delete`")
 
 
@@ -472,6 +474,38 @@ async def test_refused_intents_are_reported_by_code_until_they_are_signed_or_can
         await intents.cancel_all_intents(watched.operator, intents.IntentFilter(code=code))
     await watched.evaluate(WAIT, WAIT)
     assert not await watched.firing()
+
+
+async def test_intents_behind_a_full_destination_do_not_report_their_old_code(watched: Watched, access: Access):
+    """Regression: the alert advised cancelling valid intents, although their destination existed by then."""
+    for name in "abcd":
+        insert_intent(access, destination="late", idempotency_key=name, data=json.dumps(decision()))
+    relay = Relay(watched.outbox, watched.outbox.database, poll_s=1)
+    assert await relay.once() == 4
+    new_destination(access, "late", mode="pull", max_pending=1)
+    watched.execute("UPDATE destinations SET unordered = false")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("late")], "test")
+    for name in "dcba":  # Each intent is retried in a batch of its own.
+        watched.execute("UPDATE intents SET due_at = now() + interval '1 hour' WHERE isfinite(due_at)")
+        watched.execute(f"UPDATE intents SET due_at = now() WHERE idempotency_key = '{name}'")  # noqa: S608
+        assert await relay.once() == 1
+    await watched.evaluate(RETURN)
+    await watched.evaluate(WAIT)
+    assert not await watched.firing()
+
+
+async def test_the_detail_follows_the_problem_without_a_new_alert(watched: Watched, access: Access):
+    new_destination(access)
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
+    await watched.evaluate(
+        "WITH gone AS (DELETE FROM queue RETURNING *) INSERT INTO settlements"
+        " SELECT tenant, stream, sequence, 'dead', 'rejected', 'apollo', 1, 1 FROM gone"
+    )
+    [first] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    assert await watched.evaluate("UPDATE settlements SET code = 'deferred'") == ["firing"]
+    [second] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    assert ("dismiss" in first.detail, "redrive" in second.detail) == (True, True)
+    assert second.incident == first.incident
 
 
 async def test_concurrent_evaluators_announce_and_push_once(watched: Watched, access: Access):

@@ -458,7 +458,8 @@ IS_BLOCKING: LiteralString = (
 )
 
 # An intent is blocked by the nearest earlier intent that waits for the same destination outside this batch. It takes
-# over the blocker's code, so it blocks later intents in turn, and WAKE_INTENTS finds it. Waiting is not a try.
+# over the blocker's code, so it blocks later intents in turn, and WAKE_INTENTS finds it. Its count of tries starts
+# again, because it was not refused with that code.
 POSTPONE_BLOCKED: LiteralString = """
 WITH blocked AS MATERIALIZED (
     SELECT i.ctid AS row_id, i.delivery, b.code
@@ -480,7 +481,8 @@ WITH blocked AS MATERIALIZED (
     ) AS d ON true
     WHERE d.unordered IS NOT TRUE
 )
-UPDATE intents i SET code = b.code, detail = 'an earlier intent for this destination must go first', due_at = 'infinity'
+UPDATE intents i
+SET code = b.code, tries = 0, detail = 'an earlier intent for this destination must go first', due_at = 'infinity'
 FROM blocked b WHERE i.ctid = b.row_id RETURNING i.delivery
 """.replace("{is_blocking}", IS_BLOCKING)
 

@@ -221,9 +221,9 @@ INTENTS_REFUSED: LiteralString = """
 SELECT scope.project, 'intents/' || c.code,
        concat('are refused: see `postseal intent list --code ', c.code, '`, then ', c.remedy)
 FROM unnest(%(scope)s::text[]) AS scope (project), (VALUES
-    ('destination_unknown', 'create the destination, or cancel them'),
+    ('destination_unknown', 'create the destination. If it cannot exist, cancel only the intents for that destination'),
     ('idempotency_conflict', 'send them with new keys and ids, and cancel the refused ones'),
-    ('payload_invalid', 'register the kind, or cancel them'),
+    ('payload_invalid', 'register the kind if it is missing, or else cancel them'),
     ('signing_key_missing', 'give the workers the file of the signing key, or run `postseal key create`'),
     ('signing_failed', 'read `not_signed` in the log of the worker')
 ) AS c (code, remedy), LATERAL (
@@ -259,7 +259,8 @@ WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minut
 """
 HAS_DEAD_LETTERS: LiteralString = """
 SELECT d.project, 'destination/' || d.destination, 'has dead letters with the code ' || s.code
-       || CASE s.code WHEN 'rejected' THEN ': a rejection is final, so run `postseal dead-letter dismiss`'
+       || CASE s.code
+          WHEN 'rejected' THEN ': a rejection is final, so run `postseal dead-letter dismiss --code rejected`'
           ELSE ': see `postseal dead-letter list`, fix the cause, then run `postseal dead-letter redrive`' END
 FROM destinations d
 CROSS JOIN LATERAL (
@@ -390,7 +391,7 @@ RULES: Final = (
 
 
 class Alert(Result):
-    """An incident that has fired. `detail` describes the subject at the incident's start."""
+    """An incident that has fired. `detail` follows the problem, but a change of it makes no new alert."""
 
     incident: str
     kind: AlertKind
@@ -473,9 +474,11 @@ WITH found AS MATERIALIZED (
 INSERT INTO incidents (tenant, kind, project, subject, detail, is_present)
 SELECT %(tenant)s, %(kind)s, project, subject, coalesce(f.detail, k.detail), f.detail IS NOT NULL
 FROM found f FULL JOIN known k USING (project, subject)
-WHERE f.detail IS NULL OR k.detail IS NULL
+WHERE f.detail IS DISTINCT FROM k.detail
 LIMIT %(limit)s
-ON CONFLICT (tenant, kind, project, subject) DO UPDATE SET is_present = excluded.is_present, changed_at = now()
+ON CONFLICT (tenant, kind, project, subject) DO UPDATE
+SET detail = excluded.detail, is_present = excluded.is_present,
+    changed_at = CASE WHEN incidents.is_present = excluded.is_present THEN incidents.changed_at ELSE now() END
 """
 OBSERVE_UNCLAIMED: LiteralString = OBSERVE.replace(
     "{query}", "SELECT project, destination, '' FROM ({unclaimed} ORDER BY d.stream LIMIT %(max_devices)s) AS u"

@@ -987,7 +987,7 @@ CREATE TABLE incidents (
     fired_at   timestamptz,
     PRIMARY KEY (tenant, kind, project, subject)
 );
-GRANT SELECT, INSERT, UPDATE (is_present, changed_at, fired_at), DELETE ON incidents TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (detail, is_present, changed_at, fired_at), DELETE ON incidents TO {prefix}_admin;
 
 -- One entry when an incident fires, and one when it is resolved. Entries are deleted after 90 days.
 CREATE TABLE alert_entries (
