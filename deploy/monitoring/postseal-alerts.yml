@@ -9,11 +9,19 @@ groups:
           summary: Prometheus cannot reach postseal. Read the service's log.
 
       - alert: PostsealUnavailable
-        expr: rate(postseal_refusals_total{reason="unavailable"}[2m]) > 0
+        expr: rate(postseal_unavailable_total{cause="fault"}[2m]) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Requests fail as unavailable, and devices retry. Check the database and its disk.
+          summary: Requests fail as unavailable, and devices retry. See `why` of `refused` in the log, and check the database and its disk.
+
+      # Anyone can reach a limit, even without a credential, so this rule must not page.
+      - alert: PostsealLimitsReached
+        expr: rate(postseal_unavailable_total{cause="excess"}[5m]) > 10
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Callers send more at once than the limits allow. See `why`, `tenant` and `peer` of `refused` in the log.
 
       - alert: PostsealDatabaseUnreadable
         expr: time() - postseal_backlog_read_timestamp_seconds > 120

@@ -12,6 +12,7 @@ from types import UnionType
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 RETRIES: Final = "The device retries automatically. If this persists,"
 NEXT_RUN_RETRIES: Final = "The next run retries. If this persists,"  # Replaces RETRIES if the process exits.
@@ -117,15 +118,25 @@ class Refusal(Struct, frozen=True, gc=False):
     """For logging. None if the envelope was refused before its identity was known."""
     is_fenced: bool = False
     """Whether the tenant is not active in this cell, so that a retry here cannot succeed."""
+    why: str = ""
+    """For logging. The cause of `unavailable`, if `detail` does not name it."""
+    is_excess: bool = False
+    """For metrics. Whether a limit on callers caused `unavailable`, and not a fault of the service."""
+
+    def with_cause(self, error: Exception) -> "Refusal":
+        """Add the cause of `unavailable`. Only a limit raises Refused with that reason."""
+        if isinstance(error, Unavailable):
+            return replace(self, why=error.for_log or str(error), is_excess=error.is_excess)
+        return replace(self, is_excess=isinstance(error, Refused))
 
 
 Verdict = Receipt | Refusal
 
 
-def unavailable(correlation_id: bytes, event_identity: bytes | None = None) -> Refusal:
+def unavailable(correlation_id: bytes, event_identity: bytes | None = None, why: str = "") -> Refusal:
     """Return the refusal for a request that may or may not have been committed."""
     detail = "the outcome is unknown; retry the request"
-    return Refusal(Reason.UNAVAILABLE, correlation_id, detail, event_identity=event_identity)
+    return Refusal(Reason.UNAVAILABLE, correlation_id, detail, event_identity=event_identity, why=why)
 
 
 class PostsealError(Exception):
@@ -146,12 +157,16 @@ class Unavailable(PostsealError):
 
     `for_log` replaces the message in the log, where advice for the caller does not help.
     `is_fenced` says that the tenant is not active in the cell that responded.
+    `is_excess` is for the service's metrics. It says that callers exceeded a limit, as they can on a healthy service.
     """
 
-    def __init__(self, *args: object, for_log: str | None = None, is_fenced: bool = False) -> None:
+    def __init__(
+        self, *args: object, for_log: str | None = None, is_fenced: bool = False, is_excess: bool = False
+    ) -> None:
         super().__init__(*args)
         self.for_log = for_log
         self.is_fenced = is_fenced
+        self.is_excess = is_excess
 
     @property
     def notes(self) -> str:

@@ -120,7 +120,8 @@ class LoopShare:
         give_up_s = time.monotonic() + MAX_WAIT_S
         async with self._beginning:
             if time.monotonic() > give_up_s:
-                raise Unavailable("the tenant is using its full share of processor time: send fewer requests at once")
+                problem = "the tenant is using its full share of processor time: send fewer requests at once"
+                raise Unavailable(problem, is_excess=True)
             await self.pause_if_busy()
         return True
 

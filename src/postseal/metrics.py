@@ -88,6 +88,10 @@ class Metrics:
         counter, histogram = self._counter, self._histogram
         self.envelopes = _series(counter("envelopes_total", "Acknowledged envelopes", "outcome"), Outcome)
         self.refusals = _series(counter("refusals_total", "Refused requests and batch lines", "reason"), Reason)
+        causes = "Refusals as unavailable: excess (callers exceeded a limit) or fault (all others)"
+        self.unavailable: dict[str, Counter] = _series(
+            counter("unavailable_total", causes, "cause"), ("excess", "fault")
+        )
         self.group_entries = histogram("group_entries", "Entries per group commit; 0 for a readiness probe", ENTRIES)
         self.group_wait = histogram("group_wait_seconds", "Queue time of each group's oldest entry", SECONDS)
         self.commit_seconds = histogram("commit_seconds", "Duration of group transactions", SECONDS)

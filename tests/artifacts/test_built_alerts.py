@@ -12,7 +12,8 @@ RULES = DIST / "monitoring/postseal-alerts.yml"
 # Each alert's series, healthy samples and faulty samples. `a+b` starts at a and grows by b every minute.
 CASES = {
     "Down": ('up{job="postseal"}', "1+0", "0+0"),
-    "Unavailable": ('postseal_refusals_total{reason="unavailable"}', "7+0", "0+1"),
+    "Unavailable": ('postseal_unavailable_total{cause="fault"}', "7+0", "0+1"),
+    "LimitsReached": ('postseal_unavailable_total{cause="excess"}', "0+500", "0+700"),
     "DatabaseUnreadable": ("postseal_backlog_read_timestamp_seconds", "0+60", "0+0"),
     "WorkerWithoutConnection": ('postseal_pool_timeouts_total{pool="worker"}', "7+0", "0+1"),
     "FailoverUnsafe": ("postseal_failover_unsafe", "0+0", "1+0"),
@@ -37,6 +38,7 @@ CASES = {
     "DiskLow": ('node_filesystem_avail_bytes{job="postseal-host",fstype="ext4"}', "20+0", "10+0"),
 }
 HEALTHY = {series: healthy for series, healthy, _ in CASES.values()} | {
+    'postseal_refusals_total{reason="unavailable"}': "0+500",
     'postseal_commit_seconds_bucket{le="1.0"}': "0+100",
     'postseal_commit_seconds_bucket{le="+Inf"}': "0+100",
     'node_filesystem_size_bytes{job="postseal-host",fstype="ext4"}': "100+0",

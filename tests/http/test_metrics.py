@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -173,6 +174,45 @@ def test_retried_groups_and_failures_are_counted_separately(fresh: Site) -> None
     assert changes(before, after, "postseal_commit_seconds_count") == {"": 4}
     assert changes(before, after, "postseal_group_entries_sum") == {"": 3}
     assert changes(before, after, "postseal_refusals_total") == {"{reason=unavailable}": 1}
+    assert changes(before, after, "postseal_unavailable_total") == {"{cause=fault}": 1}
+
+
+@pytest.mark.parametrize(
+    ("limit", "stub", "is_anonymous", "why"),
+    [
+        ("http.request.BodyBudget.reserve", Mock(return_value=False), True, "Too many request bodies"),
+        ("http.request.BodyBudget.reserve", Mock(return_value=False), False, "Too many request bodies"),
+        ("limits.LoopShare.charge", Mock(return_value=True), False, "share of processor time"),
+    ],
+)
+def test_a_callers_excess_is_not_counted_as_a_fault(
+    fresh: Site, limit: str, stub: Mock, why: str, *, is_anonymous: bool
+) -> None:
+    """Regression: unfinished uploads without a credential fired a critical alert, and the log had no cause."""
+    before = scrape(fresh.port)
+    with pytest.MonkeyPatch.context() as patch, capture_logs() as events:
+        patch.setattr(f"postseal.{limit}", stub)
+        patch.setattr("postseal.limits.MAX_WAIT_S", -1.0)
+        answer = fresh.ask(post_batch(None if is_anonymous else fresh.device.token.reveal(), b"{}"))
+    after = scrape(fresh.port)
+    assert answer.status == 503
+    assert changes(before, after, "postseal_refusals_total") == {"{reason=unavailable}": 1}
+    assert changes(before, after, "postseal_unavailable_total") == {"{cause=excess}": 1}
+    [line] = [event for event in events if event["event"] == "refused"]
+    assert line["cause"] == "excess"
+    assert why in line["why"]
+
+
+def test_a_connection_beyond_the_limit_is_not_counted_as_a_fault(access: Access) -> None:
+    with running_site(access, Settings()) as site, capture_logs() as events:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("postseal.http.server.Guard.make_room", Mock(return_value=False))
+            patch.setattr("postseal.http.server.Guard.max_connections", property(lambda _: 0), raising=False)
+            with site.client():
+                until(lambda: any(event["event"] == "refused" for event in events))
+        found = scrape(site.port)
+    assert changes({}, found, "postseal_unavailable_total") == {"{cause=excess}": 1}
+    assert [event["why"] for event in events if event["event"] == "refused"] == ["Too many connections. Retry later."]
 
 
 def test_database_gauges_cover_all_tenants(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from fleet import Device, as_owner, enrol, locked_stream, stored
 from postseal import limits
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT, begin_with
-from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
+from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable, Verdict
 from postseal.feed.polls import LongPolls
 from postseal.ingest import commit, store
 from postseal.registry.feed import FeedKey
@@ -489,6 +489,7 @@ async def test_a_tenant_that_fills_its_queue_is_refused_alone(
         *[Reason.UNAVAILABLE] * 2,
         *[Reason.ENVELOPE_MALFORMED] * 2,
     ]
+    assert all(isinstance(each, Refusal) and each.is_excess and "queue is full" in each.why for each in verdicts[4:6])
 
 
 @pytest.mark.usefixtures("one_pass")

@@ -145,12 +145,16 @@ class Console:
         if page.reason is Reason.UNAUTHENTICATED and not is_sign_in:
             address = f"{quote(request.scope['path'])}?{quote(request.scope['query_string'], safe='%&=+')}"
             return redirect(f"/sign-in#{address.removesuffix('?')}")
-        return self._respond(request, page, visit)
+        return self._respond(request, page, visit, error)
 
-    def _respond(self, request: Request, page: Page | Response, visit: Visit | None) -> Response:
+    def _respond(
+        self, request: Request, page: Page | Response, visit: Visit | None, error: Exception | None = None
+    ) -> Response:
         """Render a page. As in the API, a refusal is logged and audited, and the caller pays for the size."""
         if isinstance(page, Page) and page.reason:
-            refusal, caller = Refusal(page.reason, new_correlation_id()), request.caller
+            error = error or Refused(page.reason)  # A form shows its own refusals.
+            refusal = Refusal(page.reason, new_correlation_id(), page.variables.get("error", "")).with_cause(error)
+            caller = request.caller
             # For a session of all tenants, audit under the tenant and project in the path, which `authorise` checked.
             if caller and not caller.tenant and visit and visit.project != NONE:
                 caller = replace(caller, tenant=visit.tenant, projects=frozenset([visit.project]))

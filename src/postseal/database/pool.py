@@ -254,7 +254,7 @@ class Shares:
                     self._grant()
                     await granted.wait()
             except TimeoutError:
-                raise Unavailable(SHARE_USED) from None
+                raise Unavailable(SHARE_USED, is_excess=True) from None
             yield
 
     def _grant(self) -> None:
@@ -442,7 +442,7 @@ class Database:
         except psycopg.OperationalError as error:
             if isinstance(error, PoolTimeout):
                 if is_late and not self.connect_failure:  # The wait for the share took most of the time.
-                    raise Unavailable(SHARE_USED) from None
+                    raise Unavailable(SHARE_USED, is_excess=True) from None
                 self._timeouts += 1
             self._log_failure(error, kind)
             # If the pool was never used, this cause makes a command report "cannot reach the database".

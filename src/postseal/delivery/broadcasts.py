@@ -157,7 +157,8 @@ async def accept(
             return AcceptedBroadcast(original, key, count, new=False)
         [number] = inserted
         if unfinished >= MAX_UNFINISHED:
-            raise Unavailable(f"{unfinished} broadcasts are still being signed: retry later, and check the worker")
+            problem = f"{unfinished} broadcasts are still being signed: retry later, and check the worker"
+            raise Unavailable(problem, is_excess=True)
         charge_copies(0)  # Refuse a caller in debt before a row is written for each device.
         await outbox.check_broadcast(connection, tenant, project, request)
         [(count,)] = await (await connection.execute(INSERT_TARGETS, values | {"number": number})).fetchall()

@@ -679,7 +679,8 @@ async def send_test(operator: Operator, request: DestinationName) -> TestResult:
     """Send a signed test request. It is not a delivery. After a failure, other addresses of the host are tried."""
     # A test holds two sockets until the receiver responds. Without a limit, a tenant could use up all descriptors.
     if _running_tests.count(operator.tenant) >= MAX_TESTS_PER_TENANT or len(_running_tests) >= MAX_TESTS:
-        raise Unavailable("too many destination tests are running: wait for one to end, then test again")
+        problem = "too many destination tests are running: wait for one to end, then test again"
+        raise Unavailable(problem, is_excess=True)
     _running_tests.append(operator.tenant)
     try:
         return await _probe(operator, request)

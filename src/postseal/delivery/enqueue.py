@@ -288,7 +288,7 @@ class Outbox:
     async def _lock_one(self, connection: Connection, tenant: str, project: str, destination: str) -> Locked:
         async with self._open_batch(connection, tenant, [(project, destination)], SIGNING_BUDGET_S) as batch:
             if batch.is_behind:
-                raise Unavailable(_BEHIND)
+                raise Unavailable(_BEHIND, is_excess=True)
             return batch.locked
 
     async def relay_broadcasts(self, tenant: str, project: str, after: int = 0) -> Collection[int]:

@@ -79,7 +79,7 @@ class Groups(Generic[Item, Outcome]):
                 continue
             if time.monotonic() - submission.submitted_s > POOL_WAIT_S:
                 problem = "the request waited too long in the commit queue: retry it"
-                submission.outcomes.set_exception(Unavailable(problem))
+                submission.outcomes.set_exception(Unavailable(problem, is_excess=True))
                 continue
             group.append(submission)
             size += len(submission.items)

@@ -207,7 +207,7 @@ class App:
                 refused = Refused(Reason.UNAVAILABLE, f"An unexpected error {effect}. {advice}")
         # Break any reference cycle that would keep the request body in memory.
         error.__traceback__ = error.__context__ = None
-        refusal = Refusal(refused.reason, correlation_id, refused.detail)
+        refusal = Refusal(refused.reason, correlation_id, refused.detail).with_cause(error)
         tracing.describe(reason=refused.reason, correlation_id=correlation.text(correlation_id))
         caller = request.caller or self._authenticator.peek(request.credential)
         if caller is None or (isinstance(error, RateLimited) and error.audited):

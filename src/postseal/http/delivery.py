@@ -363,7 +363,9 @@ class SenderEndpoints:
             if isinstance(result, Enqueued):
                 documents[index] = _describe_enqueued(result, 201 if result.new else 200)
             else:
-                refusals[index] = Refusal(result.reason, new_correlation_id(), result.detail)
+                refusals[index] = Refusal(
+                    result.reason, new_correlation_id(), result.detail, is_excess=not result.tried
+                )
         for index, refusal in refusals.items():
             self._refusals.audit(refusal, caller, request.peer, project, request.action)
             documents[index] = responses.problem(refusal)

@@ -199,7 +199,7 @@ class NatsConsumer:
         """Let a tenant use at most as much as remains free, so that several floods still leave room for the others."""
         used = self._used_bytes
         if used[tenant] + size_bytes > IN_FLIGHT_BYTES - used.total():
-            raise Unavailable("Too many batches are in flight. Use HTTP, or retry later.")
+            raise Unavailable("Too many batches are in flight. Use HTTP, or retry later.", is_excess=True)
         used[tenant] += size_bytes
         try:
             yield

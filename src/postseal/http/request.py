@@ -294,7 +294,7 @@ def _bearer(authorization: bytes) -> str | None:
 
 def _no_room() -> Unavailable:
     # Not a BodyRefused, because auditing it would add a commit per request under overload.
-    return Unavailable("Too many request bodies are in flight. Retry later.")
+    return Unavailable("Too many request bodies are in flight. Retry later.", is_excess=True)
 
 
 def _too_large(max_bytes: int, received: bytes = b"") -> BodyRefused:

@@ -233,6 +233,10 @@ class Refusals:
         """
         reason = refusal.reason
         self._metrics.refusals[reason].inc()
+        fields: dict[str, str] = {}
+        if reason is Reason.UNAVAILABLE:
+            fields = {"cause": "excess" if refusal.is_excess else "fault", "why": refusal.why or refusal.detail}
+            self._metrics.unavailable[fields["cause"]].inc()
         before = self._in_this_second.get(reason, 0)
         if not before:
             asyncio.get_running_loop().call_later(1, self._log_suppressed, reason)
@@ -251,6 +255,7 @@ class Refusals:
                 credential_id=credential_id,
                 event_identity=refusal.event_identity.hex() if refusal.event_identity else None,
                 peer=peer,
+                **fields,
             )
 
     def _log_suppressed(self, reason: Reason) -> None:

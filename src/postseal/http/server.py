@@ -637,7 +637,8 @@ class Connection(asyncio.BufferedProtocol):
                 response = self._guard.app.refuse(self._handler[1], error)
             else:
                 correlation_id = new_correlation_id()
-                self._guard.app.refusals.note(Refusal(error.reason, correlation_id), None, self.peer)
+                refusal = Refusal(error.reason, correlation_id, error.detail).with_cause(error)
+                self._guard.app.refusals.note(refusal, None, self.peer)
                 response = responses.from_refused(error, correlation_id)
             line = f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}".encode()
             self.write(b"\r\n".join([line, *map(b": ".join, _headers(response, is_last=True)), b"", response.body]))

@@ -136,7 +136,7 @@ class Committer:
 
     async def _submit_with_retries(self, entries: Sequence[Entry]) -> list[Verdict]:
         verdicts: list[Verdict | None] = [None] * len(entries)
-        with suppress(Unavailable):
+        try:
             verdicts = await self._submit(entries)
             give_up_s = time.monotonic() + LOCKED_WAIT_S
             while not all(verdicts) and time.monotonic() < give_up_s:
@@ -144,10 +144,9 @@ class Committer:
                 skipped = [entry for entry, verdict in zip(entries, verdicts, strict=True) if verdict is None]
                 retried = iter(await self._submit(skipped))
                 verdicts = [verdict or next(retried) for verdict in verdicts]
-        return [
-            verdict or unavailable(entry.correlation_id, entry.event_identity)
-            for entry, verdict in zip(entries, verdicts, strict=True)
-        ]
+        except Unavailable as error:
+            return _fill_in(verdicts, entries, error)
+        return _fill_in(verdicts, entries, Unavailable("the stream or feed is locked, or the tenant is not active"))
 
     async def audit(self, entry: AuditOnly) -> Refusal:
         """Commit the audit event and return its refusal, or `unavailable`."""
@@ -165,7 +164,8 @@ class Committer:
         share = QUEUE_ENTRIES // (len(self._queues) + (tenant not in self._queues))
         size = len(entries) + sum(len(entry.payload) // ENTRY_BYTES for entry in entries if isinstance(entry, Arrival))
         if self._is_stopping or (queue.size and queue.size + size > share):
-            raise Unavailable("the tenant's commit queue is full, or the service is stopping: retry later")
+            problem = "the tenant's commit queue is full, or the service is stopping: retry later"
+            raise Unavailable(problem, is_excess=not self._is_stopping)
         submission = _Submission(entries, size, asyncio.get_running_loop().create_future())
         self._queues[tenant] = queue
         queue.submissions.append(submission)
@@ -235,6 +235,13 @@ class Committer:
             self._metrics.group_entries.observe(sum(len(submission.entries) for submission in group))
             self._metrics.group_wait.observe(now_s - min(submission.submitted_s for submission in group))
         return group
+
+
+def _fill_in(verdicts: list[Verdict | None], entries: Sequence[Entry], cause: Unavailable) -> list[Verdict]:
+    return [
+        verdict or unavailable(entry.correlation_id, entry.event_identity).with_cause(cause)
+        for entry, verdict in zip(entries, verdicts, strict=True)
+    ]
 
 
 def _fail(group: list[_Submission], error: Unavailable) -> None:
@@ -335,7 +342,7 @@ class CommitConnection:
                 self._report(error, [entry])
                 self._metrics.commits[CommitResult.UNAVAILABLE].inc()
                 failed = [entry] if _is_bug(error) else entries[index:]
-                verdicts += [unavailable(each.correlation_id, each.event_identity) for each in failed]
+                verdicts += [unavailable(each.correlation_id, each.event_identity, _explain(error)) for each in failed]
                 if not _is_bug(error):
                     break
         return verdicts
@@ -428,7 +435,7 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
     if stream is None:
         return None
     if (stream.project, stream.producer) != (entry.project, entry.caller.device):
-        return unavailable(entry.correlation_id, identity)  # A restore has reassigned the cached stream id.
+        return unavailable(entry.correlation_id, identity, "a restore has reassigned the cached stream id")
     cursor = group.cursors.get(key, stream.cursor)
     result = decide(
         cursor,

@@ -154,8 +154,8 @@ class Inbox:
             for line in lines:
                 entries.append(await self._check(caller, line, unknown_kinds))  # 2 to 4
                 await share.pause_if_busy()
-        except Unavailable:
-            return [unavailable(new_correlation_id()) for _ in lines]
+        except Unavailable as error:
+            return [unavailable(new_correlation_id()).with_cause(error) for _ in lines]
         if inbound.reauthenticate:
             await inbound.reauthenticate()
         return await self._commit_batch(entries)  # 5 to 7
