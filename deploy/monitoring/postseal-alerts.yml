@@ -49,7 +49,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Ingest has stopped, because of low disk space or a durability problem. See /readyz.
+          summary: Ingest has stopped, because of low disk space, a missing synchronous standby or another durability problem. See /readyz.
 
       - alert: PostsealRestarting
         expr: changes(postseal_process_start_time_seconds[1h]) > 3

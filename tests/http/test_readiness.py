@@ -404,7 +404,7 @@ async def test_a_caller_that_leaves_does_not_cancel_the_probe() -> None:
     assert len(probes) == 1
 
 
-def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_log_and_the_metrics_show_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests only timed out."""
     monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.1)
     with (
@@ -417,8 +417,10 @@ def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> Non
         owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
         owner.execute("SELECT pg_reload_conf()")
         until(lambda: bool(fault(site)) and "synchronous standby" in str(logged))
+        until(lambda: b"postseal_accepting 0.0" in site.ask(get("/metrics")).body)
         owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
         owner.execute("SELECT pg_reload_conf()")
+        until(lambda: b"postseal_accepting 1.0" in site.ask(get("/metrics")).body)
 
 
 @pytest.mark.anyio

@@ -110,6 +110,8 @@ class WriteGate:
         self._disk = disk
         self._problem: str | None = None
         self._checked_s = -math.inf
+        self.is_standby_missing = False
+        """Whether commits wait for a synchronous standby. The gate stays open, because `may_write` stops the writes."""
 
     def find_blocker(self) -> str | None:
         """Why writes are refused, as of the last check; None if they are accepted."""

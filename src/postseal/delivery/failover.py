@@ -353,15 +353,15 @@ async def watched_database(
 
     `on_risk` receives each result of `find_failover_risk`.
     """
-    scan, is_waiting = START, False
+    scan = START
 
     async def check(connection: Connection) -> ClockScan:
-        nonlocal is_waiting
         # These checks come first, because a missing synchronous standby keeps the transaction from finishing.
         await gate.check(connection)
-        was_waiting, [[is_waiting]] = is_waiting, await (await connection.execute(WAITS_FOR_STANDBY)).fetchall()
-        if is_waiting and not was_waiting:
+        [[is_waiting]] = await (await connection.execute(WAITS_FOR_STANDBY)).fetchall()
+        if is_waiting and not gate.is_standby_missing:
             _log.error("durability_problem", why=NO_STANDBY)
+        gate.is_standby_missing = is_waiting
         await detect_rollback(connection)
         return await check_clock(connection, scan, lease_s=lease_s)
 

@@ -312,7 +312,7 @@ class Sampler:
 
     def _sample_database(self) -> None:
         metrics = self.metrics
-        metrics.accepting.set(not self.gate.find_blocker())
+        metrics.accepting.set(not (self.gate.find_blocker() or self.gate.is_standby_missing))
         disk = self.access.disk
         metrics.disk_free.set(math.nan if disk is None else disk.free_bytes)
         for name, database in self.pools.items():
