@@ -58,7 +58,7 @@ groups:
           summary: Processes keep restarting. Read the service's log.
 
       - alert: PostsealCommitErrors
-        expr: increase(postseal_commits_total{result="rerun"}[1h]) > 0
+        expr: increase(postseal_commit_errors_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: A commit hit an internal error. Look for group_failed in the log.

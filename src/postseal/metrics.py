@@ -96,6 +96,7 @@ class Metrics:
         self.group_wait = histogram("group_wait_seconds", "Queue time of each group's oldest entry", SECONDS)
         self.commit_seconds = histogram("commit_seconds", "Duration of group transactions", SECONDS)
         self.commits = _series(counter("commits_total", "Group transactions", "result"), CommitResult)
+        self.commit_errors = counter("commit_errors_total", "Group transactions that hit an internal error")
         self.queue_entries = self._gauge("queue_entries", "Entries awaiting commit; up to about 20,000 per process")
         self.feed_items = counter("feed_items_total", "Feed items returned to consumers")
         self.signatures = counter("signatures_verified_total", "Signatures checked, valid or not")

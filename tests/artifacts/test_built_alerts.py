@@ -19,7 +19,7 @@ CASES = {
     "FailoverUnsafe": ("postseal_failover_unsafe", "0+0", "1+0"),
     "NotAccepting": ("postseal_accepting", "1+0", "0+0"),
     "Restarting": ("postseal_process_start_time_seconds", "7+0", "0+60"),
-    "CommitErrors": ('postseal_commits_total{result="rerun"}', "7+0", "0+1"),
+    "CommitErrors": ("postseal_commit_errors_total", "7+0", "0+1"),
     "CommitsSlow": ('postseal_commit_seconds_bucket{le="0.25"}', "0+100", "0+90"),
     "Overloaded": ("postseal_queue_entries", "4000+0", "6000+0"),
     "AuthenticationFailures": ('postseal_refusals_total{reason="unauthenticated"}', "0+500", "0+700"),

@@ -177,6 +177,16 @@ def test_retried_groups_and_failures_are_counted_separately(fresh: Site) -> None
     assert changes(before, after, "postseal_unavailable_total") == {"{cause=fault}": 1}
 
 
+def test_an_internal_error_in_a_group_of_one_is_counted(fresh: Site) -> None:
+    with as_owner(fresh.access) as owner:
+        owner.execute("ALTER TABLE payloads ADD CHECK (sequence <> 1)")
+    before = scrape(fresh.port)
+    assert fresh.ask(post(fresh.device.token.reveal(), fresh.device.envelope(1))).status == 503
+    after = scrape(fresh.port)
+    assert changes(before, after, "postseal_commit_errors_total") == {"": 1}
+    assert changes(before, after, "postseal_commits_total") == {"{result=unavailable}": 1}
+
+
 @pytest.mark.parametrize(
     ("limit", "stub", "is_anonymous", "why"),
     [

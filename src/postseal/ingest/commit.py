@@ -386,6 +386,8 @@ class CommitConnection:
             await abort(connection)
 
     def _report(self, error: Exception, entries: Sequence[Entry]) -> None:
+        if _is_bug(error):
+            self._metrics.commit_errors.inc()
         if entries and isinstance(error, psycopg.Error):
             tenant, *others = {entry.caller.tenant for entry in entries}
             self._failures.add(error, None if others else tenant)
