@@ -96,8 +96,10 @@ groups:
         annotations:
           summary: A tenant's signing key is unusable here. Look for not_signed or signing_key_not_used in the log.
 
+      # A failing sweep tries again after 10 s, or within two minutes if its queries time out and its pause is long.
       - alert: PostsealSweepFailing
-        expr: increase(postseal_sweep_failures_total[1h]) > 10
+        expr: rate(postseal_sweep_failures_total[3m]) > 0
+        for: 15m
         labels: {severity: warning}
         annotations:
           summary: Deleting expired payloads fails. Look for sweep_failed in the log.

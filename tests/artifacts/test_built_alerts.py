@@ -25,7 +25,7 @@ CASES = {
     "AuthenticationFailures": ('postseal_refusals_total{reason="unauthenticated"}', "0+500", "0+700"),
     "InvalidSignatures": ('postseal_refusals_total{reason="signature_invalid"}', "7+0", "0+1"),
     "SigningUnavailable": ('postseal_refusals_total{reason="signing_unavailable"}', "7+0", "0+1"),
-    "SweepFailing": ("postseal_sweep_failures_total", "0+0.1", "0+1"),
+    "SweepFailing": ("postseal_sweep_failures_total", " ".join(f"{count}+0x9" for count in range(7)) + " 7+0", "0+1"),
     "DeliveriesOverdue": ("postseal_overdue_seconds", "200+0", "400+0"),
     "IntentsOverdue": ("postseal_intent_age_seconds", "200+0", "400+0"),
     "DeadLetters": ("postseal_dead_letters", "0+0", "1+0"),
@@ -75,3 +75,16 @@ def test_missing_metrics_fire_alerts(tmp_path: Path):
 def test_fault_fires_only_its_alert(alert: str, tmp_path: Path):
     series, _, faulty = CASES[alert]
     assert_firing(HEALTHY | {series: faulty}, [alert], tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("failures", "alerts"),
+    [
+        pytest.param("0+0x66 18+18x2 54+0", [], id="outage of three minutes"),
+        pytest.param("0+18x65 1170+0", [], id="working again for five minutes"),
+        pytest.param("0+0x50 " + " ".join(f"{n} {n}" for n in range(1, 11)) + " 11+0", ["SweepFailing"], id="slow"),
+    ],
+)
+def test_sweep_alert_fires_only_while_failures_continue(failures: str, alerts: list[str], tmp_path: Path):
+    """With the longest `sweep_pause_s` and database timeouts, a sweep fails only every two minutes."""
+    assert_firing(HEALTHY | {"postseal_sweep_failures_total": failures}, alerts, tmp_path)
