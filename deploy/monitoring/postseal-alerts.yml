@@ -88,7 +88,7 @@ groups:
         expr: increase(postseal_refusals_total{reason="signature_invalid"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: A device has a wrong key, or its credential was stolen. Run `postseal audit list`.
+          summary: A device has a wrong key, or its credential was stolen. Run `postseal audit list TENANT --reason signature_invalid` with the `tenant` of `refused` in the log.
 
       - alert: PostsealSigningUnavailable
         expr: increase(postseal_refusals_total{reason="signing_unavailable"}[15m]) > 0
@@ -133,14 +133,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A subscription is an hour behind. Run `postseal subscription list`, then start its reader or delete it.
+          summary: A subscription is an hour behind. Run `postseal subscription list TENANT` for each tenant in `postseal tenant list`, then start its reader or delete it.
 
       - alert: PostsealWebhookFailing
         expr: max without (instance) (postseal_failing_webhooks) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Events do not reach a webhook. Run `postseal webhook list`, and repair the receiver.
+          summary: Events do not reach a webhook. Run `postseal webhook list TENANT` for each tenant in `postseal tenant list`, and repair the receiver.
 
       - alert: PostsealStreamGaps
         expr: max without (instance) (postseal_streams_with_gaps) > 0

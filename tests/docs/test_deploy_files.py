@@ -23,6 +23,13 @@ def test_queries_use_existing_metrics_and_label_values(file: str):
             assert label == "job" or set(values.split("|")) <= {labels[label] for labels in series}, name
 
 
+@pytest.mark.parametrize("file", ["deploy/monitoring/postseal-alerts.yml", "docs/monitoring.md"])
+def test_advice_names_the_tenant_where_a_command_needs_one(file: str):
+    commands = re.findall(r"`postseal ((?:alert|audit|subscription|webhook) .*?)`", (tables.ROOT / file).read_text())
+    assert commands
+    assert [each for each in commands if each.split()[2:3] != ["TENANT"]] == []
+
+
 def test_chart_and_compose_file_name_the_current_version():
     version = tomllib.loads((tables.ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert f"version: {version}\nappVersion: {version}\n" in (DEPLOY / "helm/Chart.yaml").read_text()
