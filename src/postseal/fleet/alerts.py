@@ -260,7 +260,8 @@ WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minut
 HAS_DEAD_LETTERS: LiteralString = """
 SELECT d.project, 'destination/' || d.destination, 'has dead letters with the code ' || s.code
        || CASE s.code
-          WHEN 'rejected' THEN ': a rejection is final, so run `postseal dead-letter dismiss --code rejected`'
+          WHEN 'rejected'
+          THEN ': a rejection is final, so run `postseal dead-letter dismiss TENANT PROJECT --all --code rejected`'
           ELSE ': see `postseal dead-letter list`, fix the cause, then run `postseal dead-letter redrive`' END
 FROM destinations d
 CROSS JOIN LATERAL (
@@ -391,7 +392,7 @@ RULES: Final = (
 
 
 class Alert(Result):
-    """An incident that has fired. `detail` follows the problem, but a change of it makes no new alert."""
+    """An incident that has fired. Each evaluation updates `detail`, without firing again."""
 
     incident: str
     kind: AlertKind
