@@ -15,6 +15,7 @@ from uuid import uuid4
 
 import pytest
 from console_site import NOTE, ConsoleSite, Reply, Tenant, Visitor, request
+from structlog.testing import capture_logs
 
 from fleet import as_owner, issue
 from outgoing import decision, insert_intent, new_destination
@@ -395,8 +396,11 @@ def test_a_slow_list_is_cancelled(site: ConsoleSite, sample: Tenant, monkeypatch
     visitor = site.sign_in()
     monkeypatch.setattr(visit, "LIMIT_TIME", visit.LIMIT_TIME.replace("2s", "100ms"))
     monkeypatch.setattr(audit, "ACTIONS", "SELECT pg_sleep(4)::text AS action")
-    reply = visitor.get(sample.base + "audit")
+    with capture_logs() as logged:
+        reply = visitor.get(sample.base + "audit")
     assert (reply.status, "narrow the filters" in reply.text) == (503, True)
+    [line] = [each for each in logged if each["event"] == "refused"]
+    assert (line["cause"], "a statement timed out" in line["why"]) == ("fault", True)
 
 
 def test_counters_add_up_and_are_thinned_out(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):

@@ -438,6 +438,8 @@ def test_one_scrape_shows_all_processes(access: Access, tmp_path: Path) -> None:
         found = send(range(1, 41))
         assert found["postseal_envelopes_total{outcome=accepted}"] == found["postseal_group_entries_sum"] == 40
         assert found["postseal_processes"] == 2
+        # Alerts use `rate` and `increase`, which miss the first failure unless the series starts at 0.
+        assert found["postseal_unavailable_total{cause=fault}"] == found["postseal_commit_errors_total"] == 0
         files = set(tmp_path.rglob("*.db"))
         assert len({file.stem.rpartition("_")[2] for file in files}) == 2
 

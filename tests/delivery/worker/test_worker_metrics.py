@@ -14,12 +14,13 @@ from worker_process import make_key
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.pool import FAILURES_IN_A_ROW
+from postseal.database.pool import FAILURES_IN_A_ROW, Database
 from postseal.delivery.push.http import Sender
 from postseal.delivery.worker import Worker
 from postseal.errors import Unavailable
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.compose import Service, running_service
+from postseal.service.status import read_outbound_backlog
 from postseal.service.worker import running_worker
 from postseal.settings import Settings
 from until import until_async
@@ -108,6 +109,17 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
         assert shown(service, "dead_letters") == 1
         assert shown(service, "intents") == 2
         assert 30 <= (shown(service, "intent_age_seconds") or 0) < 3600
+
+
+async def test_an_intent_that_waits_for_an_earlier_one_has_an_age(access: Access, database: Database):
+    """Like an abandoned intent, it has no due time."""
+    make_destination(access)
+    with as_owner(access) as owner:
+        owner.execute(
+            "INSERT INTO intents (tenant, project, destination, idempotency_key, data, created_at, due_at, code) VALUES"
+            " ('acme', 'apollo', 'erp', 'key:0001', '{}', now() - interval '1 h', 'infinity', 'destination_full')"
+        )
+    assert (await database.transact(read_outbound_backlog, tenant=None))["intent_age_s"] >= 3600
 
 
 @pytest.mark.parametrize("tried_s", [0, 1_800])
