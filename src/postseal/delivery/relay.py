@@ -298,7 +298,7 @@ class Relay:
             enqueued, refused = 0, await self._database.transact(refuse, tenant=tenant)
         if enqueued:
             self._on_commit()
-        for code in EnqueueCode:  # Log only an intent's first and last failure.
+        for code in EnqueueCode:  # Log only the first and last of an intent's consecutive failures.
             failed = [each for each in refused if each.code is code]
             if first := [each for each in failed if not each.tries and not each.is_abandoned]:
                 _log.warning("intent_refused", tenant=tenant, **_summarise(first))
