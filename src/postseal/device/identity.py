@@ -46,7 +46,7 @@ KEYRING_NOTICE_S: Final = 3.0
 KEYRING_NOTICE: Final = "waiting for the system's keyring. Answer its unlock dialog, or restart its daemon."
 NO_SESSION: Final = (
     "The key may be intact: under cron or ssh, a process may lack the user's D-Bus session."
-    f" Compare `keyring diagnose` in both places. If the key is lost: {NEW_CODE}"
+    f" Check the backend with `keyring diagnose`. If the key is lost: {NEW_CODE}"
 )
 NO_NEW_CREDENTIAL: Final = "the service does not accept this device's credential, and the device cannot get a new one"
 RECOVERY_PATH: Final = "/v1/device/recovery"
