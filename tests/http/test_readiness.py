@@ -387,6 +387,37 @@ async def test_a_slow_probe_serves_only_the_callers_that_waited_for_it() -> None
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize("has_recovered", [True, False])
+async def test_a_caller_that_joins_a_failing_probe_gets_its_own_deadline(
+    monkeypatch: pytest.MonkeyPatch, *, has_recovered: bool
+) -> None:
+    """A probe from before a promotion failed the health checks that arrived after it."""
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 300.0)
+    probes, clock = list[None](), LoopClock(monkeypatch)
+
+    async def probe() -> None:
+        probes.append(None)
+        if len(probes) == 1 or not has_recovered:
+            await asyncio.Event().wait()
+
+    readiness = status.Readiness([], SimpleNamespace(probe=probe), WriteGate(None), asyncio.get_running_loop().time)
+    early = asyncio.create_task(readiness.require())
+    await until_async(lambda: bool(probes))
+    clock.advance(200)
+    late = asyncio.create_task(readiness.require())
+    await asyncio.sleep(0)
+    clock.advance(100)
+    with pytest.raises(Unavailable, match="no commit"):
+        await early
+    await until_async(lambda: late.done() or (len(probes) == 2 and not has_recovered))
+    assert late.done() == has_recovered
+    clock.advance(200)
+    await until_async(late.done)
+    assert isinstance(late.exception(), Unavailable) != has_recovered
+    await readiness._probing.stop()
+
+
+@pytest.mark.anyio
 async def test_a_caller_that_leaves_does_not_cancel_the_probe() -> None:
     """Each disconnect restarted the probe, so a stranger could make `/readyz` time out for everyone."""
     probes, may_end = list[None](), asyncio.Event()

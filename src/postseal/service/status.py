@@ -4,7 +4,7 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, LiteralString
@@ -490,12 +490,18 @@ class Readiness:
 
     async def require(self) -> None:
         """Raise Unavailable unless every kind of request would work."""
-        if self._clock() >= self._valid_until_s:
-            await self._probing.run()
+        if (asked_s := self._clock()) >= self._valid_until_s:
+            began_s = await self._probing.run()
+            # A failover may have ended during a slow probe, so a caller that joined it late waits for the next probe.
+            if self._fault and began_s < asked_s and self._clock() >= self._valid_until_s:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(asked_s + PROBE_DEADLINE_S - self._clock()):
+                        await self._probing.run()
         if self._fault is not None:
             raise Unavailable(self._fault)
 
-    async def _refresh(self) -> None:
+    async def _refresh(self) -> float:
+        """Run a probe, and return the time at which it began."""
         began_s, unconnected = self._clock(), set[Database]()
         with contending():  # Otherwise each round trip would wait for a step of a busy tenant.
             before, self._fault = self._fault, await self._probe(unconnected)
@@ -509,6 +515,7 @@ class Readiness:
             _log.info("ready_again")
         # A slow probe's result is not cached, because the database may have recovered since the probe began.
         self._valid_until_s = max(began_s + PROBE_CACHE_S, self._clock())
+        return began_s
 
     async def _probe(self, unconnected: set[Database]) -> str | None:
         """Return the fault. A pool is in `unconnected` while the probe waits for its connection."""
