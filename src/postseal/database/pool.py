@@ -44,7 +44,7 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
 POOL_WAIT_S = 5.0
 """How long a request waits for a connection before it is `unavailable`."""
-RECONNECT_S = 1.0
+RECONNECT_S = 0.5
 """The longest pause between attempts to connect while a request waits."""
 POOL_SIZE = 8
 TENANT_SHARES = 2
