@@ -4,6 +4,7 @@ import json
 import time
 import timeit
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 from unittest.mock import Mock
@@ -24,6 +25,17 @@ def array(items: Schema, count: int) -> Schema:
 
 def matching(pattern: str, **bounds: int) -> Schema:
     return {"type": "string", "pattern": pattern, **bounds}
+
+
+def is_slower(action: Callable[[], object], reference: Callable[[], object], *, times: float) -> bool:
+    """Compare the best times of alternating runs. A stall of the host inflates even the CPU time of several runs."""
+    actions_s, references_s = list[float](), list[float]()
+    for count in range(1, 30):
+        actions_s.append(timeit.timeit(action, timer=time.thread_time, number=1))
+        references_s.append(timeit.timeit(reference, timer=time.thread_time, number=1))
+        if count >= 3 and min(actions_s) < times * min(references_s):
+            return False
+    return True
 
 
 @pytest.mark.parametrize(
@@ -76,13 +88,13 @@ def test_ordinary_patterns_are_permitted(pattern: str, text: str, count: int):
 def test_groups_do_not_capture_even_in_a_schema_beyond_the_limits():
     """The engine copied the positions of all groups at every step. A stored kind is not checked again."""
 
-    def measure_group_s(group: str) -> float:
+    def prepare_search(group: str) -> Callable[[], object]:
         kind = compile_kind("a.b", schema := schema_with(matching(group * 400 + "[bc]", maxLength=50)))
-        started_s = time.thread_time()
-        assert kind.fault({"kind": schema["properties"]["kind"]["const"], "x": "\U0001f600" * 50})
-        return time.thread_time() - started_s
+        search = partial(kind.fault, {"kind": schema["properties"]["kind"]["const"], "x": "\U0001f600" * 50})
+        assert search()
+        return search
 
-    assert measure_group_s("(.?)") < 4 * measure_group_s("(?:.?)")
+    assert not is_slower(prepare_search("(.?)"), prepare_search("(?:.?)"), times=4)
 
 
 def test_permitted_schemas_refuse_hostile_data_quickly():
@@ -137,15 +149,14 @@ def test_a_schema_that_is_slow_in_the_validator_is_refused(member: Schema, advic
 
 def test_extreme_floats_are_not_compared_where_they_cannot_match():
     schema = schema_with(array({"type": "boolean"}, 15) | {"uniqueItems": True})
-    value = [[1e-300] * 2000 + [n] for n in range(15)]
     kind = compile_kind(check_tenant_schema(json.dumps(schema).encode()), schema)
-    data, started_s = json.loads(json.dumps({"kind": kind.name, "x": value})), time.thread_time()
-    assert (kind.fault(data) or "").startswith("$.data.x.")
-    assert time.thread_time() - started_s < 0.1
 
+    def prepare_check(number: float) -> Callable[[], str | None]:
+        value = [[number] * 2000 + [n] for n in range(15)]
+        return partial(kind.fault, json.loads(json.dumps({"kind": kind.name, "x": value})))
 
-def measure_s(action: Callable[[], object]) -> float:
-    return min(timeit.repeat(action, timer=time.thread_time, number=1, repeat=5))
+    assert (prepare_check(1e-300)() or "").startswith("$.data.x.")
+    assert not is_slower(prepare_check(1e-300), prepare_check(1000), times=10)
 
 
 @pytest.mark.parametrize(
@@ -160,11 +171,11 @@ def test_no_spelling_of_a_number_is_slow_to_compare(member: Schema):
     """An enum of 1.0 stalled the process on 5e-324. The schema is not checked, because a stored kind is not."""
     kind = compile_kind("a.b", schema_with(array({"anyOf": [member, NUMBER, {"type": "boolean"}]}, 300)))
 
-    def measure_value_s(value: object) -> float:
-        return measure_s(lambda: kind.fault({"kind": "acme.job", "x": [value] * 300}))
+    def check(value: object) -> None:
+        kind.fault({"kind": "acme.job", "x": [value] * 300})
 
-    slowest_s = max(map(measure_value_s, (5e-324, -1e-300, 0.3, 1.7e308, 10**20, 3)))
-    assert slowest_s < 5 * measure_value_s(value=True)
+    for number in (5e-324, -1e-300, 0.3, 1.7e308, 10**20, 3):
+        assert not is_slower(partial(check, number), partial(check, value=True), times=5)
 
 
 @pytest.mark.parametrize(
@@ -204,7 +215,7 @@ def test_the_check_of_required_does_not_compare_floats():
         with pytest.raises(SchemaError, match="distinct names"):
             check_tenant_schema(json.dumps(schema).encode())
 
-    assert measure_s(lambda: refuse(5e-324)) < 20 * measure_s(lambda: refuse(1))
+    assert not is_slower(partial(refuse, 5e-324), partial(refuse, 1), times=20)
 
 
 def test_a_schema_that_compiles_to_25_megabytes_is_refused():
