@@ -3,7 +3,7 @@
 from typing import Final, LiteralString
 
 import msgspec
-from msgspec import Struct, structs
+from msgspec import structs
 
 from postseal.console.rendering import HEADERS
 from postseal.console.visit import PAGE_ROWS, Page, Visit
@@ -35,10 +35,6 @@ SELECT action FROM actions WHERE action <> ''
 """
 
 
-class _Action(Struct):
-    action: str
-
-
 def _of_tenant(query: EventQuery, limit: int) -> EventQuery:
     """Query the whole tenant. The outcome defaults to `done` (changes), as most other events are acknowledgements."""
     outcome = None if query.outcome == "any" else query.outcome or "done"
@@ -49,7 +45,7 @@ async def log_page(visit: Visit, query: EventQuery) -> Page:
     """List audit events, newest first."""
     page = await visit.run(list_events, _of_tenant(query, PAGE_ROWS))
     # The tenant's list of actions would reveal what happens in other projects.
-    actions = [row.action for row in await visit.fetch(_Action, ACTIONS)] if visit.grant.has_all_projects else None
+    actions = await visit.fetch(str, ACTIONS) if visit.grant.has_all_projects else None
     export_url = visit.url("audit/export", **visit.query)
     return Page("audit.html", rows=page.items[::-1], next=page.next, actions=actions, export_url=export_url)
 

@@ -3,8 +3,6 @@
 from operator import itemgetter
 from typing import Any, Final, LiteralString
 
-from msgspec import Struct
-
 from postseal.console import deliveries, events
 from postseal.console.rendering import redirect
 from postseal.console.visit import PAGE_ROWS, NamePrefix, Page, Visit
@@ -35,19 +33,11 @@ class DeviceQuery(Request):
     after: Id | None = None
 
 
-class _Previous(Struct):
-    device: str | None
-
-
-class _Key(Struct):
-    keyid: str
-
-
 async def list_page(visit: Visit, query: DeviceQuery) -> Page:
     """List devices with their status. To search, start after the last name that sorts before the prefix."""
     after = query.after
     if query.search and not after:
-        after = (await visit.fetch(_Previous, PREVIOUS, query))[0].device
+        [after] = await visit.fetch(str, PREVIOUS, query)
     request = health.DeviceQuery(project=visit.project, status=query.status, after=after, limit=PAGE_ROWS)
     page = await visit.run(health.list_devices, request)
     rows = [row for row in page.items if row.device.startswith(query.search)]
@@ -66,12 +56,12 @@ async def device_page(visit: Visit, name: DeviceName) -> Page | Response:
     device = await visit.run(health.show_device, name)
     if visit.project not in device.projects:
         return redirect(f"/{visit.operator.tenant}/{device.projects[0]}/devices/{name.device}")
-    older = await visit.fetch(_Key, KEY_BEFORE_NEWEST, name, newest=PAGE_ROWS)
+    older = await visit.fetch(str, KEY_BEFORE_NEWEST, name, newest=PAGE_ROWS)
     return Page(
         "device.html",
         device=device,
         stream=await visit.run(show_stream, StreamName(visit.project, name.device)),
-        keys=(await visit.run(list_keys, KeysQuery(name.device, older[0].keyid if older else None))).items,
+        keys=(await visit.run(list_keys, KeysQuery(name.device, older[0] if older else None))).items,
         has_older_keys=bool(older),
         rejected=(await visit.run(list_rejected_events, RejectedEventQuery(name.device))).items
         if device.rejected_events

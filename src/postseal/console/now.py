@@ -126,10 +126,6 @@ class NowQuery(Request):
     period: Literal["1h", "24h", "7d", "30d"] = "24h"
 
 
-class _Overdue(Struct):
-    overdue_s: float
-
-
 class _Storage(Struct):
     version: str
     size_bytes: int
@@ -143,8 +139,8 @@ async def page(visit: Visit, query: NowQuery) -> Page:
     history = await _read_bars(visit, projects, PERIODS[query.period])
     totals = sum(history.values(), Counter[str]())
     webhooks = await visit.run(list_webhooks, list_webhooks.request_type(visit.project))
-    [overdue] = await visit.fetch(
-        _Overdue, WEBHOOKS_OVERDUE.format(scope="WHERE (tenant, project) = (%(tenant)s, %(project)s)")
+    [webhooks_overdue_s] = await visit.fetch(
+        float, WEBHOOKS_OVERDUE.format(scope="WHERE (tenant, project) = (%(tenant)s, %(project)s)")
     )
     return Page(
         "now.html",
@@ -159,7 +155,7 @@ async def page(visit: Visit, query: NowQuery) -> Page:
         dead=await deliveries.tally_dead(visit),
         pending=await deliveries.tally_pending(visit),
         overdue_s=await _overdue_s(visit),
-        webhooks_overdue_s=overdue.overdue_s,
+        webhooks_overdue_s=webhooks_overdue_s,
         fault=await _fault(visit),
         storage=await _storage(visit) if visit.operator.is_local else None,
     )

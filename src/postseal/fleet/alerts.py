@@ -410,10 +410,6 @@ class AlertEntry(Alert):
     resolved_at_ms: int | None
 
 
-class _Tenant(Struct):
-    tenant: str
-
-
 class _Change(Struct):
     project: str
     subject: str
@@ -688,8 +684,8 @@ async def _observe_unclaimed(operator: Operator) -> None:
 
 
 async def _claim_tenant(operator: Operator, after: str) -> str:
-    claimed = await operator.fetch(_Tenant, CLAIM_TENANT, after=after, every_s=EVALUATE_EVERY_S)
-    return claimed[0].tenant if claimed else ""
+    claimed = await operator.fetch(str, CLAIM_TENANT, after=after, every_s=EVALUATE_EVERY_S)
+    return claimed[0] if claimed else ""
 
 
 def _request(webhook: _Webhook, entry: AlertEntry) -> DeliveryRequest:

@@ -7,7 +7,7 @@ A query scans one table and probes others only for its matches, so a rare status
 from enum import StrEnum
 from typing import Annotated, Final, Literal, LiteralString
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from postseal.database.transaction import SET_PLANS
 from postseal.registry.devices import DeviceName, require_visible
@@ -189,10 +189,6 @@ def find_among(query: LiteralString) -> LiteralString:
     return FIND_AMONG.replace("{query}", query.replace("%(scope)s", own_projects))
 
 
-class _Found(Struct):
-    device: str
-
-
 class Device(Result):
     """A device, with totals over the operator's projects. `status` is the most important of `statuses`.
 
@@ -281,8 +277,8 @@ async def _describe(operator: Operator, scope: list[str], names: list[str]) -> l
     devices = {each.device: each for each in await operator.fetch(Device, DESCRIBE, scope=scope, devices=names)}
     for status, queries in QUERIES.items():
         query = " UNION ".join(map(find_among, queries))
-        for found in await operator.fetch(_Found, query, scope=scope, devices=names):
-            devices[found.device].statuses.append(status)
+        for name in await operator.fetch(str, query, scope=scope, devices=names):
+            devices[name].statuses.append(status)
     for device in devices.values():
         if DeviceStatus.RETIRED in device.statuses:
             device.statuses = [DeviceStatus.RETIRED]
@@ -293,7 +289,7 @@ async def _describe(operator: Operator, scope: list[str], names: list[str]) -> l
         device.status = next(iter(device.statuses), DeviceStatus.SILENT)
     if blocked := [name for name, device in devices.items() if DeviceStatus.BLOCKED in device.statuses]:
         query = " UNION ".join(map(find_among, LOCKED_OUT))
-        locked_out = {each.device for each in await operator.fetch(_Found, query, scope=scope, devices=blocked)}
+        locked_out = set(await operator.fetch(str, query, scope=scope, devices=blocked))
         for name in blocked:
             reason = devices[name].blocked_reason or "credential_expired"
             devices[name].blocked_reason = "locked_out" if name in locked_out else reason
@@ -352,10 +348,10 @@ async def list_devices(operator: Operator, request: DeviceQuery) -> DeviceList:
     """List devices with their status, including retired ones."""
     scope = await open_scope(operator, request.project)
     values = {"scope": scope, "after": request.after or "", "with_retired": request.status in (None, "retired")}
-    found: list[_Found] = []
+    found: list[str] = []
     for query in QUERIES[request.status] if request.status else (EVERY_DEVICE,):
-        found += await operator.fetch(_Found, FIND_PAGE.replace("{query}", query), request, **values)
-    names = sorted({each.device for each in found})[: request.limit]
+        found += await operator.fetch(str, FIND_PAGE.replace("{query}", query), request, **values)
+    names = sorted(set(found))[: request.limit]
     return DeviceList(await _describe(operator, scope, names), names[-1] if len(names) == request.limit else None)
 
 

@@ -217,9 +217,7 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
             raise AdminError(Reason.CONFLICT, f"device {device!r} is invited to another project: choose another name")
     joined = await projects_of(operator.connection, operator.tenant, device)
     joining = [project for project in projects if project not in joined]
-    parameters = {"tenant": operator.tenant, "projects": joining, "device": device}
-    cursor = await operator.connection.execute(FIND_PUSH_DESTINATION, parameters)
-    if clash := await cursor.fetchone():
+    if clash := await operator.fetch(str, FIND_PUSH_DESTINATION, projects=joining, device=device):
         raise AdminError(
             Reason.CONFLICT,
             f"project {clash[0]!r} has a push destination {device!r}, so a device with this name would get no "

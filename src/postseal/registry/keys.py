@@ -468,14 +468,13 @@ async def _transition(operator: Operator, key: StoredKey, verb: str, to: KeyStat
 
 
 LIST_STATES: LiteralString = """
-SELECT {state} FROM keys k WHERE k.tenant = %s AND k.device = %s ORDER BY k.generation DESC
+SELECT {state} FROM keys k WHERE k.tenant = %(tenant)s AND k.device = %(device)s ORDER BY k.generation DESC
 """.replace("{state}", STATE_NOW)
 
 
 async def _warn_if_unrecoverable(operator: Operator, device: str) -> None:
     """Only the newest key recovers a credential. After that key ends, the device may work for months and then stop."""
-    cursor = await operator.connection.execute(LIST_STATES, (operator.tenant, device))
-    newest, *older = (state for (state,) in await cursor.fetchall())
+    newest, *older = await operator.fetch(str, LIST_STATES, device=device)
     if newest == KeyState.ACTIVE:
         return
     if KeyState.ACTIVE in older:
@@ -568,8 +567,7 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
         message = MESSAGES[blocker.kind].format(place=blocker.place, until=_time(_ms(blocker.until)))
         check.blockers.append(RemovalBlocker(blocker.kind, blocker.place, _ms(blocker.until), message))
     if key.device is None and key.state is KeyState.VERIFY_ONLY:  # The key signs the key set until it is removed.
-        cursor = await operator.connection.execute(COUNT_ABSENT, {"tenant": operator.tenant, "since": key.changed_at})
-        [[absent]] = await cursor.fetchall()
+        [absent] = await operator.fetch(int, COUNT_ABSENT, since=key.changed_at)
         if absent:
             operator.warnings.add(
                 f"devices not seen since this key was replaced: {absent}. Without the key, they may receive no commands"

@@ -210,7 +210,7 @@ AuditReason = Annotated[
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Row = TypeVar("Row", bound=Struct)
+Row = TypeVar("Row", bound=Struct | str | float)
 In = TypeVar("In", bound=Request)
 Out = TypeVar("Out", bound=Struct | None)
 
@@ -438,7 +438,10 @@ class Operator:
     async def fetch(
         self, row_type: type[Row], query: LiteralString, request: Request | None = None, /, **values: Any
     ) -> list[Row]:
-        """Run a query like `execute` and decode its rows by column name. A timestamp `x` fills the field `x_ms`."""
+        """Run a query like `execute` and decode its rows by column name. A timestamp `x` fills the field `x_ms`.
+
+        For a query of one column, `row_type` can also be `str`, `int` or `float`.
+        """
         cursor = await self.connection.execute(query, self._parameters(request, values))
         return await decode_rows(cursor, row_type, self.tenant_filter)
 
@@ -670,10 +673,8 @@ class Operation(Generic[In, Out]):
             raise AdminError(Reason.NOT_FOUND, f"there is no tenant {operator.tenant!r}: see `postseal tenant list`")
 
         if named:
-            cursor = await operator.connection.execute(
-                "SELECT project FROM projects WHERE tenant = %s AND project = ANY(%s)", (operator.tenant, list(named))
-            )
-            if missing := named - {project for (project,) in await cursor.fetchall()}:
+            query = "SELECT project FROM projects WHERE tenant = %(tenant)s AND project = ANY(%(named)s)"
+            if missing := named - set(await operator.fetch(str, query, named=list(named))):
                 raise AdminError(
                     Reason.NOT_FOUND,
                     f"tenant {operator.tenant!r} has no project {min(missing)!r}: see `postseal project list`",
@@ -708,6 +709,8 @@ def path_parameters(path: str) -> list[str]:
 
 async def decode_rows(cursor: AsyncCursor, row_type: type[Row], tenant: str | None = None) -> list[Row]:
     """Fetch all rows and decode them like `Operator.fetch`. Pauses between parts while `tenant` is busy."""
+    if not issubclass(row_type, Struct):
+        return [value for (value,) in await cursor.fetchall()]
     columns = [column.name for column in cursor.description or ()]
     names = [name if name in row_type.__struct_fields__ else f"{name}_ms" for name in columns]
     rows: list[Row] = []
