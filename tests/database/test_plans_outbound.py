@@ -18,13 +18,11 @@ from postseal.delivery import commands, pull
 from postseal.delivery.dead_letters import (
     COUNT,
     DISMISS_LISTED,
-    DISMISS_ONE,
+    FIND_ONE,
     LOCK_LISTED,
-    LOCK_ONE,
     NEWEST,
     PAGE,
     REDRIVE_LISTED,
-    REDRIVE_ONE,
     SCAN,
 )
 from postseal.delivery.deliveries import LOCK_QUEUED, SHOW
@@ -222,9 +220,8 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         COUNT["destination"],
         [("destinations_pkey", {"tenant"}), (DEAD_OF_ONE[0], {"tenant", "stream", "settled_at"})],
     ),
-    ("lock for one", LOCK_ONE, [ID, SETTLEMENT, PAYLOAD, DESTINATION]),
+    ("find one dead letter", FIND_ONE, [ID, SETTLEMENT]),
     ("lock for a redrive", LOCK_LISTED, [PAYLOAD, DESTINATION]),
-    ("redrive one", REDRIVE_ONE, [ID, SETTLEMENT, *REDRIVEN]),
     ("redrive", REDRIVE_LISTED, REDRIVEN),
     ("newest dead letter", NEWEST, [(DEAD[0], {"tenant", "project"})]),
     ("scan", SCAN["project"], [DEAD, PAYLOAD]),
@@ -299,7 +296,6 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("cancel listed", CANCEL_LISTED, [QUEUE, QUEUE, HEALTH, HEALTH]),
     ("find expired", FIND_EXPIRED, [("tenants_pkey", set()), FENCE, *[("queue_expiry", EXPIRED[1])] * 2]),
     ("expire listed", EXPIRE_LISTED, [QUEUE, QUEUE, HEALTH, HEALTH]),
-    ("dismiss one", DISMISS_ONE, [ID, SETTLEMENT, SETTLEMENT, SETTLEMENT]),
     ("dismiss listed", DISMISS_LISTED, [SETTLEMENT, SETTLEMENT]),
     ("lock queued", LOCK_QUEUED, [ID, DESTINATION, QUEUE]),
     ("remains", FIND_REMAINS, [("broadcast_queue_pkey", NEXT_STREAM), HEAD, (DEAD_OF_ONE[0], NEXT_STREAM)]),
@@ -380,9 +376,9 @@ def test_locks_are_taken_in_order(database: Access):
         (COUNT_SKIPPED, ["stream"]),
         (RESUME, ["stream"]),
         (LOCK_DESTINATIONS, ["stream"]),
-        (DISMISS_ONE, ["stream", "sequence"]),
-        (LOCK_ONE, ["stream"]),
-        (REDRIVE_ONE, ["stream", "sequence"]),
+        (DISMISS_LISTED, ["stream", "sequence"]),
+        (LOCK_LISTED, ["stream"]),
+        (REDRIVE_LISTED, ["stream", "sequence"]),
     ):
         plan = planned(database, statement)
         keys = [node["Sort Key"] for node in plan.nodes if node["Node Type"] == "Sort"]

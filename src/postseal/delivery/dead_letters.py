@@ -3,14 +3,15 @@
 Only a failure code is stored, never the receiver's response. See `queue` for the lock order and the form of the joins.
 """
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Annotated, Any, Literal, LiteralString
 from uuid import UUID
 
-from msgspec import Meta
+from msgspec import Meta, structs
 
 from postseal.database import arrays
 from postseal.database.transaction import Connection
@@ -269,9 +270,27 @@ async def list_dead_letters(operator: Operator, request: DeadLettersQuery) -> De
     return DeadLetterList(items, rows[-1].cursor if len(rows) == request.limit else None)
 
 
+FIND_ONE: LiteralString = """
+SELECT s.stream, s.sequence
+FROM {named} AS v
+CROSS JOIN LATERAL (
+    SELECT * FROM settlements s
+    WHERE s.tenant = v.tenant AND s.stream = v.stream AND s.sequence BETWEEN v.sequence AND v.sequence
+    ORDER BY s.sequence LIMIT 1
+) AS s
+WHERE s.state = 'dead' AND s.project = %(project)s
+""".replace("{named}", NAMED)
+_HAS_PAYLOAD: LiteralString = """
+      AND (
+          SELECT true FROM payloads p
+          WHERE p.tenant = s.tenant AND p.stream = s.stream AND p.sequence BETWEEN s.sequence AND s.sequence
+          ORDER BY p.sequence LIMIT 1
+      )
+"""
+_LISTED: LiteralString = "SELECT * FROM (SELECT * FROM {keys}) AS s WHERE true".replace("{keys}", LISTED_KEYS)
 # The locks need a statement of their own. A statement that waits for a lock does not see what the holder inserted, so
 # the redrive would miss a new delivery that replaces the dead letter.
-_LOCK: LiteralString = """
+LOCK_LISTED: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
 )
@@ -282,11 +301,11 @@ CROSS JOIN LATERAL (
     ORDER BY d.stream LIMIT 1 FOR SHARE
 ) AS d
 WHERE coalesce(d.disabled_reason, '') NOT IN ('retired', 'deleted')
-"""
+""".replace("{found}", _LISTED + _HAS_PAYLOAD)
 # The state is checked again under the row lock, because the dead letter may have been dismissed since this snapshot.
 # The payload's expiry is cleared even if this snapshot shows none, because a sweep may have set it since.
 # A replaced delivery expires as in `queue.EXPIRE_REPLACED`. Otherwise it would undo the effect of its successor.
-_REDRIVE: LiteralString = """
+REDRIVE_LISTED: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
 ), targets AS MATERIALIZED (
@@ -342,29 +361,7 @@ SELECT count(*), (SELECT count(*) FROM ordered), count(*) FILTER (WHERE expires_
              AND expires_at <= clock_timestamp() IS NOT TRUE
        )
 FROM queued
-"""
-_NAMED: LiteralString = """
-    SELECT s.tenant, s.stream, s.sequence
-    FROM {named} AS v
-    CROSS JOIN LATERAL (
-        SELECT * FROM settlements s
-        WHERE s.tenant = v.tenant AND s.stream = v.stream AND s.sequence BETWEEN v.sequence AND v.sequence
-        ORDER BY s.sequence LIMIT 1
-    ) AS s
-    WHERE s.state = 'dead' AND s.project = %(project)s
-""".replace("{named}", NAMED)
-_HAS_PAYLOAD: LiteralString = """
-      AND (
-          SELECT true FROM payloads p
-          WHERE p.tenant = s.tenant AND p.stream = s.stream AND p.sequence BETWEEN s.sequence AND s.sequence
-          ORDER BY p.sequence LIMIT 1
-      )
-"""
-LOCK_ONE: LiteralString = _LOCK.replace("{found}", _NAMED + _HAS_PAYLOAD)
-REDRIVE_ONE: LiteralString = _REDRIVE.replace("{found}", _NAMED + _HAS_PAYLOAD)
-_LISTED: LiteralString = "SELECT * FROM (SELECT * FROM {keys}) AS s WHERE true".replace("{keys}", LISTED_KEYS)
-LOCK_LISTED: LiteralString = _LOCK.replace("{found}", _LISTED + _HAS_PAYLOAD)
-REDRIVE_LISTED: LiteralString = _REDRIVE.replace("{found}", _LISTED + _HAS_PAYLOAD)
+""".replace("{found}", _LISTED + _HAS_PAYLOAD)
 
 # The last row that was examined is returned even if it does not match, because the next batch starts there.
 SCAN = _filtered(
@@ -394,12 +391,8 @@ class Scan:
     """The time, stream and sequence of the last dead letter that was examined."""
     until: datetime | None = None
     """Fixed by the first batch, so that the scan does not find a redriven delivery that has failed again."""
-    wanted: int = 0
-    """The number of matches so far, with or without a payload. Rows that another call changed first do not count."""
-    expired: int = 0
-    """The number of redriven deliveries that are past their expiry or replaced."""
-    rejected: int = 0
-    disabled: int = 0
+    counts: Counter[str] = field(default_factory=Counter[str])
+    """The members of `Redriven` or `Dismissed` so far."""
     is_done: bool = False
 
     async def advance(
@@ -417,10 +410,11 @@ class Scan:
         values |= {"rows": min(limit, MAX_CHANGED)}
         rows = await (await execute_indexed(connection, SCAN[filters.index], values)).fetchall()
         self.is_done = not rows
+        keys = [(stream, sequence) for _, stream, sequence, matches, _ in rows if matches]
         if rows:
             self.after = rows[-1][:3]
-            self.wanted += rows[-1][-1]
-        return [(stream, sequence) for _, stream, sequence, matches, _ in rows if matches]
+            self.counts["skipped"] += rows[-1][-1] - len(keys)
+        return keys
 
 
 class Redriven(Result, omit_defaults=True):
@@ -438,15 +432,16 @@ class Redriven(Result, omit_defaults=True):
     disabled: int = 0
 
 
-async def _redrive(
-    connection: Connection, tenant: str, lock: LiteralString, change: LiteralString, values: dict[str, Any]
-) -> tuple[Redriven, int]:
-    """Return the counts of redriven dead letters, and the number that a concurrent call has changed first."""
+async def _redrive(connection: Connection, tenant: str, keys: list[tuple[int, int]], budget: int) -> Redriven:
+    """Redrive the listed dead letters. A dead letter that another call has changed first does not count as skipped."""
+    if not keys:
+        return Redriven(0)
     await block_sweep(connection, tenant)
-    locked = [stream async for (stream,) in await execute_indexed(connection, lock, values)]
-    cursor = await execute_indexed(connection, change, values | {"locked": arrays.int8s(locked)})
+    values = listed_keys(tenant, keys) | {"budget": budget}
+    locked = [stream async for (stream,) in await execute_indexed(connection, LOCK_LISTED, values)]
+    cursor = await execute_indexed(connection, REDRIVE_LISTED, values | {"locked": arrays.int8s(locked)})
     [[redriven, eligible, expired, rejected, disabled]] = await cursor.fetchall()
-    return Redriven(redriven, expired=expired, rejected=rejected, disabled=disabled), eligible - redriven
+    return Redriven(redriven, len(keys) - eligible, expired, rejected, disabled)
 
 
 async def redrive_one(
@@ -457,8 +452,9 @@ async def redrive_one(
     Returns None if the project has no such dead letter, its payload was deleted or its device is retired. The delivery
     keeps its attempt history and its expiry.
     """
-    parameters = {"tenant": tenant, "project": project, "delivery": delivery, "budget": budget}
-    result, _ = await _redrive(connection, tenant, LOCK_ONE, REDRIVE_ONE, parameters)
+    parameters = {"tenant": tenant, "project": project, "delivery": delivery}
+    keys = await (await execute_indexed(connection, FIND_ONE, parameters)).fetchall()
+    result = await _redrive(connection, tenant, keys, budget)
     return result if result.redriven else None
 
 
@@ -474,14 +470,9 @@ async def redrive_some(
 ) -> int:
     """Like `redrive_one`, for the next matches of `scan` that still have a payload. Returns their number."""
     scan = scan or Scan()
-    if not (keys := await scan.advance(connection, tenant, project, filters, limit, needs_payload=True)):
-        return 0
-    values = listed_keys(tenant, keys) | {"budget": budget}
-    result, taken = await _redrive(connection, tenant, LOCK_LISTED, REDRIVE_LISTED, values)
-    scan.wanted -= taken
-    scan.expired += result.expired
-    scan.rejected += result.rejected
-    scan.disabled += result.disabled
+    keys = await scan.advance(connection, tenant, project, filters, limit, needs_payload=True)
+    result = await _redrive(connection, tenant, keys, budget)
+    scan.counts.update(structs.asdict(result))
     return result.redriven
 
 
@@ -544,19 +535,13 @@ async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
     """
     budget = request.budget or operator.settings.attempt_limit
     change = partial(redrive_some, budget=budget)
-    redriven, scans = await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget)
-    return Redriven(
-        redriven,
-        skipped=sum(scan.wanted for scan in scans) - redriven,
-        expired=sum(scan.expired for scan in scans),
-        rejected=sum(scan.rejected for scan in scans),
-        disabled=sum(scan.disabled for scan in scans),
-    )
+    counts = await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget)
+    return Redriven(**counts)
 
 
 # A dismissed dead letter counts as cancelled, and its payload keeps its expiry. `coalesce` keeps the planner from using
 # a dead-letter index for the join.
-_DISMISS: LiteralString = """
+DISMISS_LISTED: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
 ), locked AS MATERIALIZED (
@@ -571,9 +556,7 @@ WITH found AS MATERIALIZED (
     WHERE s.tenant = ANY (ARRAY[m.tenant]) AND s.stream = m.stream AND s.sequence = m.sequence
 )
 SELECT count(*), max(sequence), 0 AS in_flight FROM locked
-"""
-DISMISS_ONE: LiteralString = _DISMISS.replace("{found}", _NAMED)
-DISMISS_LISTED: LiteralString = _DISMISS.replace("{found}", _LISTED)
+""".replace("{found}", _LISTED)
 
 
 async def dismiss_some(
@@ -586,8 +569,11 @@ async def dismiss_some(
     scan: Scan | None = None,
 ) -> int:
     """Cancel the next matching dead letters of `scan` and return their number."""
-    keys = await (scan or Scan()).advance(connection, tenant, project, filters, limit, needs_payload=False)
-    return (await end_listed(connection, DISMISS_LISTED, tenant, keys)).changed
+    scan = scan or Scan()
+    keys = await scan.advance(connection, tenant, project, filters, limit, needs_payload=False)
+    step = await end_listed(connection, DISMISS_LISTED, tenant, keys)
+    scan.counts["dismissed"] += step.changed
+    return step.changed
 
 
 @operation(
@@ -599,8 +585,8 @@ async def dismiss_some(
 async def dismiss(operator: Operator, request: OneDelivery) -> None:
     """Cancel a dead letter, so that it is never sent."""
     parameters = {"tenant": operator.tenant, "project": request.project, "delivery": UUID(request.delivery)}
-    [(dismissed, *_)] = await (await execute_indexed(operator.connection, DISMISS_ONE, parameters)).fetchall()
-    if not dismissed:
+    keys = await (await execute_indexed(operator.connection, FIND_ONE, parameters)).fetchall()
+    if not (await end_listed(operator.connection, DISMISS_LISTED, operator.tenant, keys)).changed:
         raise await _explain_failure(operator, request)
     await operator.audit("dead-letter.dismiss", request.project, delivery=request.delivery)
 
@@ -624,8 +610,8 @@ class Dismissed(Result):
 )
 async def dismiss_all(operator: Operator, request: DeadFilter) -> Dismissed:
     """Cancel all matching dead letters, up to 100,000 per project."""
-    dismissed, _ = await _change_all(operator, request, dismiss_some, "dead-letter.dismiss", "dismissed")
-    return Dismissed(dismissed)
+    counts = await _change_all(operator, request, dismiss_some, "dead-letter.dismiss", "dismissed")
+    return Dismissed(counts["dismissed"])
 
 
 async def _change_all(
@@ -635,8 +621,8 @@ async def _change_all(
     action: str,
     count_name: str,
     **detail: Any,
-) -> tuple[int, list[Scan]]:
-    """Apply `change` in audited batches, and return the number of changes and each project's scan.
+) -> Counter[str]:
+    """Apply `change` in audited batches, and return the counts of all scans.
 
     After a failure, earlier batches stay committed.
     """
@@ -651,16 +637,13 @@ async def _change_all(
             await operator.audit(action, project, **detail, **{count_name: changed})
         return changed
 
-    total, scans = 0, list[Scan]()
+    counts = Counter({count_name: 0})
     for tenant, project in await operator.transact(_find_projects, filters):
-        scan, left = Scan(), MAX_COUNTED
+        scan, left = Scan(counts=counts), MAX_COUNTED
         with operator.skip_if_fenced(tenant):
             while left and not scan.is_done:
-                changed = await operator.for_tenant(tenant).transact(run_batch, project, scan, left)
-                total += changed
-                left -= changed
-        scans.append(scan)
-    return total, scans
+                left -= await operator.for_tenant(tenant).transact(run_batch, project, scan, left)
+    return counts
 
 
 async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminError:
