@@ -63,7 +63,7 @@ async def test_a_custom_verifiers_credential_needs_no_row(
 async def test_a_revocation_between_two_steps_says_whether_the_change_is_partial(
     operator: Operator, access: Access, atomic: bool
 ) -> None:
-    @operation("POST", atomic=atomic)
+    @operation("POST", atomic=atomic, resumable=not atomic)
     async def bulk(operator: Operator, _: Request) -> None:
         await operator.transact(Operator.audit, "first")
         with as_owner(access) as owner:
@@ -74,7 +74,7 @@ async def test_a_revocation_between_two_steps_says_whether_the_change_is_partial
     operator.credential_id = str(issue(access, "acme", None, ["apollo"], "operator").credential_id)
     with pytest.raises(Refused, match="unauthenticated") as refused:
         await bulk(operator, Request())
-    assert ("partly done" in str(refused.value)) != atomic
+    assert ("partly done. Repeating it is safe" in str(refused.value)) != atomic
     with as_owner(access) as owner:
         actions = {action for (action,) in owner.execute("SELECT action FROM audit_events")}
     assert actions & {"first", "second"} == (set() if atomic else {"first"})

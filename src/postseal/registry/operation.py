@@ -46,6 +46,7 @@ ROWS_PER_PERMIT: Final = 10
 DEFAULT_LIMIT: Final = 100
 ROWS_PER_STEP: Final = 1000
 NONCE_LIFETIME: Final = timedelta(hours=12)
+CREDENTIAL_ENDED: Final = "the credential has just expired or was revoked: use a valid one"
 HAS_GROWN: Final = "The number has grown, and the change will also include any further matches."
 """Begins a second question. It sets no limit, because a busy sender would otherwise make the questions endless."""
 
@@ -323,8 +324,6 @@ class Operator:
         """The credential that must still be valid when a change commits."""
         self.operation_name = ""
         """The running operation. Readiness counts failures by this name, because a step's name is not unique."""
-        self.is_atomic = True
-        """Whether a failure undoes all changes of the running operation."""
         self.audited: list[str] = []
         """The actions that the current transaction has written to the audit log."""
         self.warnings: set[str] = set()
@@ -424,8 +423,7 @@ class Operator:
             return
         cursor = await self.connection.execute(LOCK_CREDENTIAL, (self.credential_uuid, self.tenant_filter))
         if await cursor.fetchone() == (False,):
-            why = "the credential has just expired or was revoked: use a valid one"
-            raise Refused(Reason.UNAUTHENTICATED, why if self.is_atomic else f"{why}. The change may be partly done")
+            raise Refused(Reason.UNAUTHENTICATED, CREDENTIAL_ENDED)
 
     async def execute(self, query: LiteralString, request: Request | None = None, /, **values: Any) -> int:
         """Run a statement and return its row count.
@@ -626,7 +624,6 @@ class Operation(Generic[In, Out]):
         operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
         if not self.atomic:
             await operator.transact(self._begin, request, nonce)
-            operator.is_atomic = False
             # The request now holds no connection, so the tenant's limit on connections does not slow it down.
             if operator.tenant_filter:
                 await share_of(operator.tenant_filter).begin()
@@ -635,6 +632,10 @@ class Operation(Generic[In, Out]):
             except Unavailable as error:
                 if self.resumable:
                     error.add_note(PARTLY_DONE)
+                raise
+            except Refused as error:
+                if self.resumable and error.detail == CREDENTIAL_ENDED:
+                    raise Refused(error.reason, f"{error.detail}. {PARTLY_DONE}") from None
                 raise
 
         async def run(operator: Operator) -> Out:
