@@ -37,7 +37,6 @@ from postseal.database.pool import Part
 from postseal.errors import PARTLY_DONE, REPEATED_PAGE, TENANT_FENCED, AdminError, PostsealError, Refused, Unavailable
 from postseal.process import explaining_forced_exit, explaining_interruption, run_until_signal
 from postseal.registry.operation import (
-    HAS_GROWN,
     TENANT_HEADER,
     AnyOperation,
     Document,
@@ -184,7 +183,7 @@ def _call(
         if name in given
     }
     with database_errors(TRY_AGAIN):
-        confirmed = request if yes else _confirm_request(operation, request, inputs, run)
+        confirmed = request if yes or not operation.confirm else _prompt(operation, request, inputs, run)
     is_confirmed = confirmed is not None
     request, if_unknown = _prepare_repeat(operation, confirmed or request)
     result: Document = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
@@ -429,22 +428,20 @@ class Pager:
         self.request = msgspec.structs.replace(self.request, limit=limit, **{cursor: page.next})
 
 
-def _confirm_request(operation: AnyOperation, request: Request, inputs: Document, run: Runner) -> Request | None:
+def _prompt(operation: AnyOperation, request: Request, inputs: Document, run: Runner) -> Request | None:
     """Ask the operation's question, and end the command on a no. Return None if there is nothing to change."""
-    if not operation.confirm:
-        return request
-    read = operation.preview
-    preview = document_of(run(read, read.request_from(request)) if read else None)
-    if preview.get("count") == 0:
-        return None  # Rows that arrive after the count must not be changed without asking.
-    confirm(str(render(operation.confirm, inputs | preview)))
-    if "untilMs" in preview:
-        request = msgspec.structs.replace(request, until_ms=preview["untilMs"])
-    if read and "count" in preview:
-        current = document_of(run(read, read.request_from(request)))
-        if current["count"] > preview["count"]:
-            confirm(f"{HAS_GROWN} {render(operation.confirm, inputs | current)}")
-    return request
+    read, count = operation.preview, None
+    while True:
+        preview = document_of(run(read, read.request_from(request)) if read else None)
+        question, count = operation.ask(inputs | preview, count)
+        if count == 0:
+            return None  # Rows that arrive after the count must not be changed without asking.
+        if question:
+            confirm(question)
+        if count is None:
+            return request
+        if "untilMs" in preview:
+            request = msgspec.structs.replace(request, until_ms=preview["untilMs"])
 
 
 def _wait_until_done(progress: AnyOperation, known: Document, run: Runner, wait_s: int) -> Document:

@@ -18,7 +18,6 @@ from postseal.http.routing import check_raw_data, max_request_bytes
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
-    HAS_GROWN,
     AnyOperation,
     Document,
     Field,
@@ -209,17 +208,11 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
             return Page("form.html", error.reason, **form, error=str(error))
         return Page("form.html", **form)
 
+    arguments = {"tenant": visit.operator.tenant_filter} | document_of(request)
     try:
-        arguments = {"tenant": visit.operator.tenant_filter} | document_of(request)
-        request, question = await _confirm_request(visit, operation, request, arguments)
-        if question:
+        request, question = await _read_answer(visit, operation, request, arguments)
+        if question or not (is_read or is_submitted):
             return Page("form.html", **form, **question)
-    except Refused as error:
-        return Page("form.html", error.reason, **form, error=error.detail)
-
-    if not (is_read or is_submitted):
-        return Page("form.html", **form)
-    try:
         nonce = "" if is_read else msgspec.json.encode(visit.form).decode()
         result = _shown_part(operation, await visit.run(operation, request, nonce))
     except Repeated:
@@ -233,7 +226,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     return Page("form.html", **form, view=view, has_secret=has_secret, error=failure, next=result.get("next"))
 
 
-async def _confirm_request(
+async def _read_answer(
     visit: Visit, operation: AnyOperation, request: Request, arguments: Document
 ) -> tuple[Request, Document]:
     """Return the request as far as it is confirmed, and the form's variables for a question that is still open.
@@ -252,14 +245,12 @@ async def _confirm_request(
 
     read = operation.preview
     preview = document_of(await visit.run(read, read.request_from(request)) if read else None)
-    question, count = render(operation.confirm, arguments | preview), preview.get("count", "")
-    if answer:
-        if (count or 0) <= int(answer["count"]):
-            return request, {}
-        question, count = f"{HAS_GROWN} {question}", ""
+    question, count = operation.ask(arguments | preview, int(answer["count"]) if answer else None)
+    if not question:
+        return request, {}
     if count == 0:
         return request, {"question": "Nothing matches these filters."}
-    return request, {"question": question, "confirmed": f"{digest}_{count}_{preview.get('untilMs', '')}"}
+    return request, {"question": question, "confirmed": f"{digest}_{count or ''}_{preview.get('untilMs', '')}"}
 
 
 def _check_size(operation: AnyOperation, form: Mapping[str, str], max_payload_bytes: int) -> None:

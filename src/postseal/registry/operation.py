@@ -47,8 +47,6 @@ DEFAULT_LIMIT: Final = 100
 ROWS_PER_STEP: Final = 1000
 NONCE_LIFETIME: Final = timedelta(hours=12)
 CREDENTIAL_ENDED: Final = "the credential has just expired or was revoked: use a valid one"
-HAS_GROWN: Final = "The number has grown, and the change will also include any further matches."
-"""Begins a second question. It sets no limit, because a busy sender would otherwise make the questions endless."""
 
 
 class Request(Struct, rename="camel", forbid_unknown_fields=True):
@@ -557,7 +555,7 @@ class Operation(Generic[In, Out]):
     preview: "Operation[Any, Any] | None" = None
     """A GET whose result `confirm` can use. If the result has a `count` of 0, the command changes nothing.
 
-    The result's `untilMs` limits the confirmed request. A `count` that has still grown leads to a second question.
+    After a yes, the result's `untilMs` is copied to the request, and the matches are counted again. See `ask`.
     """
     progress: "Operation[Any, Any] | None" = None
     """A GET that `--wait` repeats until its result is `done`. That result is then added to the output."""
@@ -597,6 +595,19 @@ class Operation(Generic[In, Out]):
     def request_from(self, other: Request) -> In:
         """Build a request from the fields that it shares with another operation's request."""
         return self.request_type(**{name: getattr(other, name) for name in self.fields if hasattr(other, name)})
+
+    def ask(self, document: Document, confirmed: int | None) -> tuple[str, int | None]:
+        """Return the question for the arguments and their preview, and the number of matches that a yes covers.
+
+        None covers any number. The question is empty if an earlier yes, for `confirmed` matches, is sufficient.
+        """
+        question, count = str(render(self.confirm or "", document)), document.get("count")
+        if confirmed is None:
+            return question, count
+        if (count or 0) <= confirmed:
+            return "", None
+        # The second question sets no limit, because a busy sender would otherwise make the questions endless.
+        return f"The number has grown, and the change will also include any further matches. {question}", None
 
     def validate(self, request: In) -> In:
         """Check the constraints of all fields. Raises `request_invalid`, which never repeats a value."""
