@@ -108,3 +108,18 @@ def test_an_interrupted_bulk_change_keeps_the_remedy_for_its_cause(on_database: 
     why = on_database("dead-letter", "dismiss", "acme", "--all", "--yes").why
     assert "Free some space" in why
     assert "partly done. Repeating it is safe" in why
+
+
+def test_a_paused_tenant_is_not_counted_and_is_named_once(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    for tenant in ("acme", "other"):
+        new_recipient(access, tenant=tenant).kill(2)
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO fences VALUES ('acme', 'leaving', gen_random_uuid(), 2)")
+    questions = list[str]()
+    monkeypatch.setattr("postseal.cli.operations.confirm", questions.append)
+    for dismissed in (2, 0):
+        ran = on_database("dead-letter", "dismiss", "--all")
+        assert (ran.out, ran.err.count("'acme' was skipped")) == (f"{dismissed} dismissed\n", 1)
+    assert questions == ["Dismiss 2 dead letters?"]

@@ -268,6 +268,11 @@ def test_a_change_of_all_tenants_skips_a_fenced_tenant(access: Access, operation
 
     async def run() -> None:
         async with Database(access.of(Part.ADMIN), prepare=False, size=1) as database:
+            if read := operation.preview:
+                for tenant, warnings in ((None, 1), ("other", 0)):
+                    operator = local_operator(database, tenant)
+                    assert (await read(operator, read.request_from(filters))).count == 1
+                    assert len(operator.warnings) == warnings
             operator = local_operator(database, None)
             assert sum(document_of(await operation(operator, filters)).values()) == 1
             [warning] = operator.warnings

@@ -1,10 +1,10 @@
 """Builds commands from operations, and runs them on the database or on a remote service."""
 
 import os
-from collections.abc import Callable, Collection, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from inspect import Parameter, Signature
 from pathlib import Path
 from time import monotonic, sleep
@@ -53,6 +53,7 @@ from postseal.registry.operation import (
 )
 
 Runner = Callable[[AnyOperation, Request], Any]
+Warn = Callable[[str], None]
 
 POLL_S: Final = 0.25
 TENANT: Final = Field(
@@ -146,9 +147,10 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         with _runner(session, operation, given.get("tenant"), service_url, credential_file) as run:
             for done, (each, request) in enumerate(zip(calls, requests, strict=True)):
                 say_stop = partial(_say_stop, given[name][done:] if name else [])
+                warn = cache(say)  # Previews and pages repeat their warnings.
                 try:
                     with explaining_forced_exit(say_stop):
-                        _call(session, usage, each, request, run, yes=yes, wait_s=wait_s)
+                        _call(session, usage, each, request, partial(run, warn), yes=yes, wait_s=wait_s)
                 except (PostsealError, SystemExit, KeyboardInterrupt) as error:
                     if name and len(calls) > 1 and isinstance(error, Refused):
                         say(f"{each[name]}: {error}")
@@ -332,7 +334,7 @@ def _assign_url(usage: Usage, given: dict[str, Any], service: str | None, url: s
 @contextmanager
 def _runner(
     session: Session, operation: AnyOperation, tenant: str | None, url: str | None, credential_file: Path | None
-) -> Generator[Runner]:
+) -> Generator[Callable[[Warn, AnyOperation, Request], Any]]:
     """Choose between the database and a remote service."""
     if url is None:
         if credential_file is not None:
@@ -342,7 +344,7 @@ def _runner(
         is_risky = operation.method == "POST" and operation.paths and (tenant is None or "url" in operation.fields)
         if is_risky and os.environ.get("POSTSEAL_CREDENTIAL"):
             fail("POSTSEAL_CREDENTIAL is set: name the service with --service-url, or unset it to use the database")
-        yield lambda operation, request: _run_locally(session, tenant, operation, request)
+        yield partial(_run_locally, session, tenant)
     elif operation.paths:
         with closing(RemoteService(url, credential_file, tenant)) as service:
             yield service.run
@@ -350,7 +352,7 @@ def _runner(
         fail(f"`{operation.command}` needs direct access to the database: run it without --url")
 
 
-def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, request: Request) -> Any:
+def _run_locally(session: Session, tenant: str | None, warn: Warn, operation: AnyOperation, request: Request) -> Any:
     async def run(access: Access) -> Any:
         async with AsyncExitStack() as stack:
             admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
@@ -366,10 +368,11 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
             pager = Pager(operation, request)
             try:
                 while pager.request is not None:
-                    pager.add(await operation(operator, pager.request), operator.warnings)
+                    pager.add(await operation(operator, pager.request))
             finally:
-                if not operation.atomic:  # A failure does not undo the earlier transactions.
-                    pager.warn(operator.warnings)
+                if pager.request is None or not operation.atomic:  # A failure does not undo earlier transactions.
+                    for warning in sorted(operator.warnings):
+                        warn(f"warning: {warning}")
             return pager.result
 
     may_be_first = operation.command.startswith("tenant create")
@@ -403,17 +406,9 @@ class Pager:
         self.request: Any = request
         """The next request, or None when the result is complete."""
         self.result: Any = None
-        self._warnings: set[str] = set()
 
-    def warn(self, warnings: Collection[str]) -> None:
-        """Print the warnings that no earlier page had."""
-        for warning in sorted({*warnings} - self._warnings):
-            say(f"warning: {warning}")
-        self._warnings.update(warnings)
-
-    def add(self, page: Any, warnings: Collection[str] = ()) -> None:
-        """Take the response to `request`, and print its new warnings."""
-        self.warn(warnings)
+    def add(self, page: Any) -> None:
+        """Take the response to `request`."""
         is_backward = hasattr(self.request, "before") and self.request.after is None
         if self.result is not None:
             page.items = page.items + self.result.items if is_backward else self.result.items + page.items
@@ -516,7 +511,7 @@ class RemoteService:
         """Close the connection."""
         self._transport.close()
 
-    def run(self, operation: AnyOperation, request: Request) -> Any:
+    def run(self, warn: Warn, operation: AnyOperation, request: Request) -> Any:
         """Return the operation's result with all its pages. Raises like `send`."""
         request, if_unknown = _prepare_repeat(operation, request)
         pager = Pager(operation, request)
@@ -527,8 +522,9 @@ class RemoteService:
                 has_body = operation.fields.keys() - operation.path_fields
                 arguments = {"document": values if has_body else None, "if_unknown": if_unknown}
             work_s = 0 if operation.method == "GET" and operation.atomic else BULK_WORK_S
-            page = self.send(operation.method, path, operation.result_type, work_s=work_s, **arguments)
-            pager.add(page, self._transport.warnings)
+            pager.add(self.send(operation.method, path, operation.result_type, work_s=work_s, **arguments))
+            for warning in self._transport.warnings:
+                warn(f"warning: {warning}")
         return pager.result
 
     def send(self, method: str, path: str, result_type: Any, **arguments: Any) -> Any:

@@ -141,7 +141,7 @@ ORDER BY tenant, project
 # A dead letter's time is in the future if the clock has been set back.
 COUNT = _in_scope("""
 SELECT count(*), least(%(until)s::timestamptz, greatest(statement_timestamp(), max(settled_at)) + interval '1 ms')
-FROM (SELECT dead.settled_at {from} LIMIT %(most)s) AS counted
+FROM (SELECT dead.settled_at {from} AND tenant <> ALL (%(fenced)s::text[]) LIMIT %(most)s) AS counted
 """)
 
 
@@ -172,7 +172,7 @@ async def count_dead_letters(operator: Operator, request: DeadFilter) -> DeadLet
     """Count dead letters."""
     scope = Scope.of(operator, request.project, request.destination)
     await scope.require_destination(operator.connection)
-    parameters = request.parameters(**scope.parameters(), most=MAX_COUNTED)
+    parameters = request.parameters(**scope.parameters(), most=MAX_COUNTED, fenced=await operator.find_fenced())
     [(count, until)] = await (await execute_indexed(operator.connection, COUNT[request.index], parameters)).fetchall()
     return DeadLetterCount(count, milliseconds(until))
 

@@ -127,7 +127,8 @@ async def _count_by_project(operator: Operator, request: IntentFilter) -> list[_
 )
 async def count_intents(operator: Operator, request: IntentFilter) -> MatchCount:
     """Count unsigned intents."""
-    return MatchCount(sum(row.count for row in await _count_by_project(operator, request)))
+    fenced = await operator.find_fenced()
+    return MatchCount(sum(row.count for row in await _count_by_project(operator, request) if row.tenant not in fenced))
 
 
 @operation(

@@ -144,7 +144,7 @@ SELECT count(*) FROM (
         UNION ALL
         SELECT NULL FROM broadcast_queue WHERE tenant = d.tenant AND stream = d.stream
     ) AS q
-    WHERE {scope} AND (%(code)s::text IS NULL OR q.code = %(code)s)
+    WHERE {scope} AND d.tenant <> ALL (%(fenced)s::text[]) AND (%(code)s::text IS NULL OR q.code = %(code)s)
     LIMIT %(most)s
 ) AS counted
 """.replace("{scope}", IN_SCOPE)
@@ -155,7 +155,8 @@ async def count_pending(operator: Operator, request: PendingDeliveries) -> Match
     """Count deliveries that are pending or in flight, including the unsigned commands of broadcasts."""
     scope = Scope.of(operator, request.project, request.destination)
     await scope.require_destination(operator.connection)
-    [count] = await operator.fetch(MatchCount, COUNT, request, **scope.parameters(), most=MAX_COUNTED)
+    fenced = await operator.find_fenced()
+    [count] = await operator.fetch(MatchCount, COUNT, request, **scope.parameters(), most=MAX_COUNTED, fenced=fenced)
     return count
 
 

@@ -46,6 +46,7 @@ ROWS_PER_PERMIT: Final = 10
 DEFAULT_LIMIT: Final = 100
 ROWS_PER_STEP: Final = 1000
 NONCE_LIFETIME: Final = timedelta(hours=12)
+TENANT_SKIPPED: Final = "tenant {!r} was skipped because it is not active here: see `postseal tenant list`"
 CREDENTIAL_ENDED: Final = "the credential has just expired or was revoked: use a valid one"
 
 
@@ -371,9 +372,15 @@ class Operator:
         except TenantFenced:
             if self.tenant_filter is not None:
                 raise
-            self.warnings.add(
-                f"tenant {tenant!r} was skipped because it is not active here: see `postseal tenant list`"
-            )
+            self.warnings.add(TENANT_SKIPPED.format(tenant))
+
+    async def find_fenced(self) -> list[str]:
+        """Return the tenants that a change of all tenants skips. Warn of each that can become active here."""
+        if self.tenant_filter is not None:
+            return []
+        paused = await self.fetch(str, "SELECT tenant FROM fences WHERE state NOT IN ('moved', 'deleted')")
+        self.warnings.update(map(TENANT_SKIPPED.format, paused))
+        return await self.fetch(str, "SELECT tenant FROM fences")
 
     async def transact(
         self, step: Callable[Concatenate["Operator", P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
