@@ -24,7 +24,7 @@ from postseal.delivery.destinations import (
 )
 from postseal.delivery.intents import IntentFilter, cancel_all_intents
 from postseal.delivery.pending import PendingDeliveries, cancel_all, send_all_now
-from postseal.errors import AdminError, TenantFenced
+from postseal.errors import AdminError, DatabaseBusy, TenantFenced
 from postseal.registry.operation import Operation, document_of
 from postseal.rules.delivery import Code, Verdict
 from until import until, until_async, waits_for_lock
@@ -154,7 +154,7 @@ def test_destinations_share_transactions(
     for device in devices:
         device.publish(3)
         device.as_owner(POSTPONE)
-    interrupt_after(monkeypatch, transactions=9)
+    interrupt_after(monkeypatch, transactions=10)
     assert 60 in document_of(run_operation(access, operation, PendingDeliveries())).values()
     with as_owner(access) as owner:
         assert owner.execute("SELECT FROM queue WHERE due_at > now()").fetchall() == []
@@ -245,7 +245,7 @@ def test_redrive_never_queues_on_a_deleted_destination(access: Access):
     assert orders.rows("sequence", "queue") == []
 
 
-@pytest.mark.parametrize(
+each_bulk_change = pytest.mark.parametrize(
     ("operation", "filters"),
     [
         (send_all_now, PendingDeliveries()),
@@ -256,6 +256,9 @@ def test_redrive_never_queues_on_a_deleted_destination(access: Access):
     ],
     ids=["send-now", "cancel", "redrive", "dismiss", "intents"],
 )
+
+
+@each_bulk_change
 def test_a_change_of_all_tenants_skips_a_fenced_tenant(access: Access, operation: Operation[Any, Any], filters: Any):
     for tenant in ("acme", "other"):
         orders = new_recipient(access, tenant=tenant)
@@ -281,3 +284,32 @@ def test_a_change_of_all_tenants_skips_a_fenced_tenant(access: Access, operation
                 await operation(local_operator(database), filters)
 
     asyncio.run(run())
+
+
+LOCK_APOLLO = """
+CREATE FUNCTION pg_temp.fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE lock_not_available; END';
+CREATE TRIGGER fail BEFORE INSERT ON audit_events FOR EACH ROW WHEN (new.project = 'apollo')
+EXECUTE FUNCTION pg_temp.fail()
+"""
+
+
+@each_bulk_change
+def test_a_locked_project_is_named_and_does_not_stop_the_others(
+    access: Access, operation: Operation[Any, Any], filters: Any, monkeypatch: pytest.MonkeyPatch
+):
+    for project, name in (("apollo", "orders"), ("apollo", "refunds"), ("gemini", "orders")):
+        orders = new_recipient(access, name, project=project)
+        orders.kill()
+        orders.publish()
+        orders.as_owner(POSTPONE)
+        insert_intent(access, project=project, destination=name)
+    with as_owner(access) as owner:
+        owner.execute("DELETE FROM audit_events")
+        owner.execute(LOCK_APOLLO)
+        for limit, changed in ((1, []), (2, [("gemini",)])):
+            monkeypatch.setattr("postseal.registry.operation.MAX_BUSY_PROJECTS", limit)
+            with pytest.raises(DatabaseBusy, match="in acme/apollo\nThe change may be partly done"):
+                run_operation(access, operation, filters)
+            assert owner.execute("SELECT project FROM audit_events").fetchall() == changed
+        owner.execute("DROP FUNCTION pg_temp.fail CASCADE")
+    assert sum(document_of(run_operation(access, operation, filters)).values()) == 2

@@ -640,7 +640,7 @@ async def _change_all(
     counts = Counter({count_name: 0})
     for tenant, project in await operator.transact(_find_projects, filters):
         scan, left = Scan(counts=counts), MAX_COUNTED
-        with operator.skip_if_fenced(tenant):
+        with operator.skip_if_blocked(tenant, project):
             while left and not scan.is_done:
                 left -= await operator.for_tenant(tenant).transact(run_batch, project, scan, left)
     return counts

@@ -162,7 +162,7 @@ async def cancel_all_intents(operator: Operator, request: IntentFilter) -> Cance
     # Intents that an application adds after the count are kept.
     for row in await operator.transact(_count_by_project, request):
         start = 0
-        with operator.skip_if_fenced(row.tenant):
+        with operator.skip_if_blocked(row.tenant, row.project):
             while start is not None and start < 2**128:
                 removed, start = await operator.for_tenant(row.tenant).transact(run_batch, row, start)
                 total += removed

@@ -1,6 +1,6 @@
 """Bulk changes to queued deliveries: send now, cancel and expire.
 
-A bulk operation works in batches of at most 1,000 deliveries, one transaction each. Destinations with short queues
+A bulk operation works in batches of at most 1,000 deliveries, one transaction each. A project's short queues
 share a batch. No lock is held for long. An interrupted operation can be repeated, and then passes quickly over the
 deliveries that need no change.
 See `queue` for the lock order and the form of the joins.
@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
-from itertools import groupby
 from typing import Annotated, Any, LiteralString, NamedTuple
 
 from msgspec import Meta, Struct
@@ -273,11 +272,13 @@ async def _change_all(
     async def resume_workers(operator: Operator, streams: list[int]) -> None:
         await resume(operator.connection, operator.tenant, streams, keeps_stored_pause=True)
 
+    pages: dict[tuple[str, str, int], dict[int, _Backlog]] = {}
+    for each in await operator.transact(find):
+        pages.setdefault((each.tenant, each.project, each.page), {})[each.stream] = each
     steps: list[Step] = []
-    for (tenant, _), backlogs in groupby(await operator.transact(find), lambda each: (each.tenant, each.page)):
-        page = {each.stream: each for each in backlogs}
+    for (tenant, project, _), page in pages.items():
         first, *others = (Span(each.stream, each.highest) for each in page.values())
-        with operator.skip_if_fenced(tenant):
+        with operator.skip_if_blocked(tenant, project):
             transact = operator.for_tenant(tenant).transact
             for spans in ([first], sorted(others)):
                 remaining = spans

@@ -33,7 +33,16 @@ from psycopg import AsyncCursor
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.database.timestamps import LATEST
-from postseal.errors import PARTLY_DONE, AdminError, Reason, Refused, TenantFenced, Unavailable, plain_rule
+from postseal.errors import (
+    PARTLY_DONE,
+    AdminError,
+    DatabaseBusy,
+    Reason,
+    Refused,
+    TenantFenced,
+    Unavailable,
+    plain_rule,
+)
 from postseal.limits import pause_if_busy, share_of
 from postseal.registry import OPERATION_MODULES
 from postseal.sensitive import SENSITIVE
@@ -45,6 +54,7 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 ROWS_PER_PERMIT: Final = 10
 DEFAULT_LIMIT: Final = 100
 ROWS_PER_STEP: Final = 1000
+MAX_BUSY_PROJECTS: Final = 5  # With a locked table, a bulk change would otherwise wait once for every project.
 NONCE_LIFETIME: Final = timedelta(hours=12)
 TENANT_SKIPPED: Final = "tenant {!r} was skipped because it is not active here: see `postseal tenant list`"
 CREDENTIAL_ENDED: Final = "the credential has just expired or was revoked: use a valid one"
@@ -327,6 +337,8 @@ class Operator:
         """The actions that the current transaction has written to the audit log."""
         self.warnings: set[str] = set()
         """Messages for the operator after a success. The admin API sends each in a `Postseal-Warning` header."""
+        self.busy_projects: set[str] = set()
+        """The projects in which the running operation has timed out, as `tenant/project`."""
         self._connection: Connection | None = None
 
     @property
@@ -365,10 +377,17 @@ class Operator:
         return narrowed
 
     @contextmanager
-    def skip_if_fenced(self, tenant: str) -> Generator[None]:
-        """Turn TenantFenced into a warning if the operator covers all tenants, so that the others are still served."""
+    def skip_if_blocked(self, tenant: str, project: str) -> Generator[None]:
+        """Let a bulk change go on to the other projects if the block fails.
+
+        A timeout fails the operation at its end. TenantFenced becomes a warning if the operator covers all tenants.
+        """
         try:
             yield
+        except DatabaseBusy:
+            self.busy_projects.add(f"{tenant}/{project}")
+            if len(self.busy_projects) == MAX_BUSY_PROJECTS:
+                raise _timed_out(self.busy_projects) from None
         except TenantFenced:
             if self.tenant_filter is not None:
                 raise
@@ -645,8 +664,11 @@ class Operation(Generic[In, Out]):
             # The request now holds no connection, so the tenant's limit on connections does not slow it down.
             if operator.tenant_filter:
                 await share_of(operator.tenant_filter).begin()
+            operator.busy_projects = set()
             try:
-                return await self.function(operator, request)
+                result = await self.function(operator, request)
+                if operator.busy_projects:
+                    raise _timed_out(operator.busy_projects)
             except Unavailable as error:
                 if self.resumable:
                     error.add_note(PARTLY_DONE)
@@ -655,6 +677,7 @@ class Operation(Generic[In, Out]):
                 if self.resumable and error.detail == CREDENTIAL_ENDED:
                     raise Refused(error.reason, f"{error.detail}. {PARTLY_DONE}") from None
                 raise
+            return result
 
         async def run(operator: Operator) -> Out:
             await self._begin(operator, request, nonce)
@@ -750,6 +773,10 @@ def out_of_scope() -> AdminError:
     """Return the error for an object that is missing or belongs to others. A caller must not learn which."""
     detail = "the project or object was not found in the projects of this credential: check its name"
     return AdminError(Reason.NOT_FOUND, detail)
+
+
+def _timed_out(projects: Collection[str]) -> DatabaseBusy:
+    return DatabaseBusy(f"a lock or a busy database stopped the change in {', '.join(sorted(projects))}")
 
 
 def _forbidden(alternative: str = "") -> Refused:
