@@ -16,11 +16,11 @@ import pytest
 from ran import Cli
 from running import DEADLINE_S, on, started
 
-from device.hostile import answer, between, forward, listening
+from device.hostile import answer, between, forward, listening, problem, responding
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant, signing_key
 from postseal.database.access import Access
-from postseal.errors import Unavailable
+from postseal.errors import PARTLY_DONE, Unavailable
 from postseal.registry.operation import Operator
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -533,3 +533,13 @@ def test_a_change_that_a_proxy_repeats_runs_once(cli: Cli, url: str, tenant: str
         assert "already submitted" in cli(*create, repeating).why
         assert cli("credential", "list", tenant, "--url", repeating).text.count("sender") == 1
     assert "credentialId" in cli(*create, url).text
+
+
+@pytest.mark.parametrize("detail", ["timed out", f"timed out. {PARTLY_DONE}"])
+def test_a_failed_bulk_change_has_one_piece_of_advice(cli: Cli, monkeypatch: pytest.MonkeyPatch, detail: str) -> None:
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
+    refusal = answer("503 Service Unavailable", problem("unavailable", retryable=True, detail=detail))
+    with listening(responding(refusal)) as port:
+        why = cli("dead-letter", "dismiss", "--all", "--yes", "--url", f"http://127.0.0.1:{port}").why
+    assert detail in why
+    assert ("check the state" in why) != (PARTLY_DONE in why)

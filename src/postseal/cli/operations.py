@@ -535,7 +535,8 @@ class RemoteService:
             raise AdminError(error.reason, error.detail or error.reason) from None
         except Unavailable as error:
             if not error.is_fenced:
-                raise RemoteUnavailable(str(error)) from None
+                needless = f" {OUTCOME_UNKNOWN}" if PARTLY_DONE in str(error) else ""
+                raise RemoteUnavailable(str(error).removesuffix(needless)) from None
             advice = "after a move, use the URL of the tenant's new cell"
             # The key matters if the move began between two transactions of the operation.
             if (document := arguments.get("document")) and (key := document.get("idempotencyKey")):
