@@ -568,6 +568,13 @@ async def test_the_status_reports_that_evaluations_have_stopped(watched: Watched
     assert "over 10 minutes" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
 
 
+async def test_the_status_reports_a_tenant_that_was_never_evaluated(watched: Watched):
+    assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
+    for statement in ("UPDATE tenants SET created_at = now() - interval '11 minutes'", alerts.CREATE_FEEDS):
+        watched.execute(statement)
+        assert "over 10 minutes" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+
+
 async def test_a_slow_tenant_delays_neither_the_next_tenant_nor_the_next_round(
     watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
 ):

@@ -798,50 +798,41 @@ class AlertStatus(Result):
     problem: str | None = None
 
 
+# A tenant has no feed until its first evaluation or its first webhook.
 SHOW_STATUS: LiteralString = """
-SELECT nullif(evaluated_at, '-infinity') AS evaluated_at, project, destination,
-       CASE WHEN destination IS NOT NULL THEN head - pushed END AS waiting,
-       CASE WHEN isfinite(evaluated_at) AND evaluated_at < now() - interval '10 minutes' THEN
-           'alerts have not been evaluated for over 10 minutes: check that `serve` runs and does not keep restarting'
-       ELSE
-           'the last evaluation failed for ' || nullif(array_to_string(failed_kinds, ', '), '')
-           || ', so those alerts are out of date: see `alerts_not_evaluated` in the log of `serve`'
-       END AS problem
-FROM alert_feeds WHERE tenant = %(tenant)s
-"""
-FIND_FAILING: LiteralString = f"""
-SELECT {PUSH_DESTINATIONS}
-  AND (d.project, d.destination) = (SELECT project, destination FROM alert_feeds WHERE tenant = %(tenant)s)
-  AND (d.disabled_at IS NOT NULL OR {FAILING})
-"""  # noqa: S608 - joins constants
-FIND_LOW_DISK: LiteralString = """
-SELECT FROM incidents
-WHERE tenant = %(tenant)s AND kind = 'disk_low' AND project = '' AND subject = 'database' AND is_present
-"""
-FIND_OVERDUE: LiteralString = """
-SELECT FROM alert_feeds f,
-     LATERAL (SELECT * FROM alert_entries WHERE tenant = f.tenant AND position > f.pushed ORDER BY position LIMIT 1) e
-WHERE f.tenant = %(tenant)s AND f.destination IS NOT NULL
-  AND coalesce(e.resolved_at, e.fired_at) < now() - interval '5 minutes'
-"""
+SELECT nullif(f.evaluated_at, '-infinity') AS evaluated_at, f.project, f.destination,
+       CASE WHEN f.destination IS NOT NULL THEN f.head - f.pushed END AS waiting, CASE
+    WHEN f.destination IS NOT NULL AND d.url IS NULL
+    THEN 'the destination was deleted: choose another with `postseal alert webhook`'
+    WHEN d.disabled_at IS NOT NULL OR {failing}
+    THEN 'the destination is disabled or failing: see `postseal destination list`'
+    WHEN f.destination IS NOT NULL AND f.head > f.pushed AND EXISTS (
+        SELECT FROM incidents
+        WHERE tenant = %(tenant)s AND kind = 'disk_low' AND project = '' AND subject = 'database' AND is_present
+    ) THEN 'alerts wait, and the database''s disk is almost full: free some space'
+    WHEN f.destination IS NOT NULL AND (
+        SELECT coalesce(resolved_at, fired_at) < now() - interval '5 minutes' FROM alert_entries
+        WHERE tenant = f.tenant AND position > f.pushed ORDER BY position LIMIT 1
+    ) THEN 'alerts have waited for over 5 minutes: check that `serve` runs, that it has the file of the tenant''s '
+           'signing key, and that the destination is not full. See `alerts_not_pushed` in the log of `serve`'
+    WHEN coalesce(nullif(f.evaluated_at, '-infinity'), t.created_at) < now() - interval '10 minutes'
+    THEN 'alerts have not been evaluated for over 10 minutes: check that `serve` runs and does not keep restarting'
+    WHEN cardinality(f.failed_kinds) > 0
+    THEN 'the last evaluation failed for ' || array_to_string(f.failed_kinds, ', ')
+         || ', so those alerts are out of date: see `alerts_not_evaluated` in the log of `serve`'
+END AS problem
+FROM tenants t
+LEFT JOIN alert_feeds f ON f.tenant = t.tenant
+LEFT JOIN destinations d ON (d.tenant, d.project, d.destination) = (f.tenant, f.project, f.destination)
+LEFT JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
+WHERE t.tenant = %(tenant)s
+""".replace("{failing}", FAILING)
 
 
 @operation("GET", "/v1/admin/alerts/status", command="alert status TENANT")
 async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
     """Show the last evaluation and the webhook."""
-    status = next(iter(await operator.fetch(AlertStatus, SHOW_STATUS)), AlertStatus())
-    if not all(webhook.exists for webhook in await operator.fetch(_Webhook, FIND_WEBHOOK)):
-        status.problem = "the destination was deleted: choose another with `postseal alert webhook`"
-    elif await operator.execute(FIND_FAILING):
-        status.problem = "the destination is disabled or failing: see `postseal destination list`"
-    elif status.waiting and await operator.execute(FIND_LOW_DISK):
-        status.problem = "alerts wait, and the database's disk is almost full: free some space"
-    elif await operator.execute(FIND_OVERDUE):
-        status.problem = (
-            "alerts have waited for over 5 minutes: check that `serve` runs, that it has the file of the tenant's "
-            "signing key, and that the destination is not full. See `alerts_not_pushed` in the log of `serve`"
-        )
-    return status
+    return next(iter(await operator.fetch(AlertStatus, SHOW_STATUS)), AlertStatus())
 
 
 class AlertWebhook(Request):
