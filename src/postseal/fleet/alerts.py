@@ -12,11 +12,11 @@ The webhook is an ordinary push destination. Feed entries are enqueued with idem
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from copy import copy
 from dataclasses import replace
 from enum import StrEnum
-from typing import Annotated, Final, Literal, LiteralString
+from typing import Annotated, Any, Final, Literal, LiteralString
 
 import structlog
 from msgspec import Meta, Struct
@@ -410,13 +410,6 @@ class AlertEntry(Alert):
     resolved_at_ms: int | None
 
 
-class _Change(Struct):
-    project: str
-    subject: str
-    detail: str
-    is_firing: bool
-
-
 class _Webhook(Struct):
     project: str
     destination: str
@@ -576,7 +569,9 @@ class Evaluator:
         tenant = ""
         while True:
             async with self._turns:  # A process that is behind leaves the remaining tenants to other processes.
-                tenant = await self._operator.transact(_claim_tenant, tenant)
+                [tenant] = await self._operator.transact(
+                    Operator.fetch, str, CLAIM_TENANT, after=tenant, every_s=EVALUATE_EVERY_S
+                ) or [""]
             if not tenant:
                 return
             if tenant not in self._evaluations:
@@ -591,50 +586,45 @@ class Evaluator:
 
     async def _evaluate(self, tenant: str) -> None:
         operator = self._operator.for_tenant(tenant)
-        failed_kinds = {rule.kind.value for rule in RULES}  # A kind is removed once its rule has been applied.
-        has_observed_unclaimed = False
-        async with self._turn(tenant=tenant, kind=AlertKind.NO_PROGRESS):
-            await operator.transact(_observe_unclaimed)
-            has_observed_unclaimed = True
+        failed_kinds = set[str]()
+        if not await self._take_turn(lambda: operator.transact(_observe_unclaimed), tenant, kind="no_progress"):
+            failed_kinds.add("no_progress")  # The rule will use outdated observations.
         for rule in RULES:
-            async with self._turn(tenant=tenant, kind=rule.kind) as end_turn:
-                changes = await operator.transact(self._apply, rule)
-                failed_kinds.remove(rule.kind)
-                await end_turn()
-                for index, change in enumerate(changes):
-                    if index % LOG_LINES_PER_STEP == 0:  # A whole fleet can change at once.
-                        await pause_if_busy(tenant)
-                    log = _log.bind(tenant=tenant, project=change.project, kind=rule.kind, subject=change.subject)
-                    if change.is_firing:
-                        log.warning("alert_firing", detail=change.detail)
-                    else:
-                        log.info("alert_resolved")
-        if not has_observed_unclaimed:  # The rule has used outdated observations.
-            failed_kinds.add(AlertKind.NO_PROGRESS.value)
+            if not await self._take_turn(
+                lambda rule=rule: operator.transact(self._apply, rule), tenant, kind=rule.kind
+            ):
+                failed_kinds.add(rule.kind.value)
         with logging_errors("alerts_not_evaluated", tenant=tenant):
             await self._push(operator)  # Enqueueing pauses while the tenant is busy, so it takes no turn.
-        async with self._turn(tenant=tenant):
+
+        async def finish() -> None:
             await operator.transact(Operator.execute, RECORD_FAILURES, kinds=sorted(failed_kinds))
             await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES, now_s=clock.unix_time())
             await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
 
-    @asynccontextmanager
-    async def _turn(self, **fields: str) -> AsyncGenerator[Callable[[], Awaitable[None]]]:
-        """Wait for a turn, log the block's errors with `fields`, and sleep if the turn was long.
+        await self._take_turn(finish, tenant)
 
-        Yields a function that ends the turn early. Call it before work that pauses while the tenant is busy.
-        """
-        ended_s: list[float] = []
-        async with AsyncExitStack() as turn:
-            await turn.enter_async_context(self._turns)
+    async def _take_turn(self, step: Callable[[], Awaitable[list[Any] | None]], tenant: str, **fields: str) -> bool:
+        """Run `step` in a turn, log its error or its rows of ANNOUNCE, and return whether it has succeeded."""
+        changes, has_succeeded = None, False
+        async with self._turns:
             started_s = time.monotonic()
-            turn.callback(lambda: ended_s.append(time.monotonic()))
-            with logging_errors("alerts_not_evaluated", **fields):
-                yield turn.aclose
-        if (worked_s := ended_s[0] - started_s) >= SHORT_TURN_S:
+            with logging_errors("alerts_not_evaluated", tenant=tenant, **fields):
+                changes, has_succeeded = await step(), True
+            worked_s = time.monotonic() - started_s
+        for index, (project, subject, detail, is_firing) in enumerate(changes or []):
+            if index % LOG_LINES_PER_STEP == 0:  # A whole fleet can change at once.
+                await pause_if_busy(tenant)
+            log = _log.bind(tenant=tenant, project=project, **fields, subject=subject)
+            if is_firing:
+                log.warning("alert_firing", detail=detail)
+            else:
+                log.info("alert_resolved")
+        if worked_s >= SHORT_TURN_S:
             await asyncio.sleep(worked_s * REST_FACTOR)
+        return has_succeeded
 
-    async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
+    async def _apply(self, operator: Operator, rule: Rule) -> list[Any]:
         await operator.execute(LOCK_FEED)
         scope, kind = await health.open_scope(operator), rule.kind.value
         observe = OBSERVE.replace("{query}", " UNION ALL ".join(rule.queries))
@@ -642,7 +632,7 @@ class Evaluator:
         await operator.execute(observe, kind=kind, scope=scope, limit=MAX_CHANGES, **disks)
         values = {"tenant": operator.tenant, "kind": kind, "delay_s": rule.delay_s, "resolve_after_s": RESOLVE_AFTER_S}
         # `operator.fetch` would pause for a busy tenant while other tenants wait for this turn.
-        return [_Change(*row) for row in await (await operator.connection.execute(ANNOUNCE, values)).fetchall()]
+        return await (await operator.connection.execute(ANNOUNCE, values)).fetchall()
 
     async def _push(self, operator: Operator) -> None:
         """Enqueue new feed entries. If the destination does not take them, the next evaluation tries again."""
@@ -681,11 +671,6 @@ async def _observe_unclaimed(operator: Operator) -> None:
     await operator.execute(f"SELECT {SET_PLANS}")
     await operator.execute(OBSERVE_UNCLAIMED, kind="unclaimed", max_devices=MAX_UNCLAIMED, limit=MAX_CHANGES)
     await operator.execute(DELETE_ABSENT, kind="unclaimed")
-
-
-async def _claim_tenant(operator: Operator, after: str) -> str:
-    claimed = await operator.fetch(str, CLAIM_TENANT, after=after, every_s=EVALUATE_EVERY_S)
-    return claimed[0] if claimed else ""
 
 
 def _request(webhook: _Webhook, entry: AlertEntry) -> DeliveryRequest:
