@@ -17,7 +17,7 @@ import postseal
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
-from postseal.fleet import alerts, health
+from postseal.fleet import alert_rules, health
 
 pytestmark = pytest.mark.new_database
 
@@ -43,7 +43,7 @@ def find_statements() -> dict[str, str]:
     for status, queries in (*health.QUERIES.items(), ("locked out", health.LOCKED_OUT)):
         for number, query in enumerate(queries):
             found[health.find_among(query)] = f"FIND_AMONG {status} {number}"
-            for module, name in ((health, "FIND_PAGE"), (alerts, "ABOUT_DEVICES")):
+            for module, name in ((health, "FIND_PAGE"), (alert_rules, "ABOUT_DEVICES")):
                 found[getattr(module, name).replace("{query}", query)] = f"{name} {status} {number}"
     return {name: text for text, name in found.items()}
 

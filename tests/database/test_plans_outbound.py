@@ -63,7 +63,8 @@ from postseal.delivery.relay import (
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.store import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
-from postseal.fleet.alerts import COMMAND_STALLED, INTENTS_REFUSED, OBSERVE_UNCLAIMED
+from postseal.fleet.alert_rules import COMMAND_STALLED, INTENTS_REFUSED
+from postseal.fleet.alerts import OBSERVE_UNCLAIMED
 from postseal.fleet.health import FIND_PAGE, REJECTS_COMMANDS, find_among
 from postseal.fleet.rejected_events import FIND_DUE_COMMANDS
 from postseal.ingest.store import FIND_ADDRESSEE

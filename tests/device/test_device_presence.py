@@ -26,7 +26,7 @@ from postseal.delivery.enqueue import outbox_of
 from postseal.device import Device, Event, Reject, background, repair, report, system
 from postseal.device.database import database_error
 from postseal.errors import AdminError, DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Repaired, Unreachable
-from postseal.fleet import alerts, health
+from postseal.fleet import alert_rules, health
 from postseal.fleet.health import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
 from postseal.fleet.rejected_events import (
     EventsToRetry,
@@ -602,7 +602,7 @@ def test_only_a_post_counts_as_seen(
 
 
 def is_stalled(plane: Plane) -> bool:
-    return bool(plane.query(alerts.OUTBOX_STALLED.replace("%(tenant)s", "%s")))
+    return bool(plane.query(alert_rules.OUTBOX_STALLED.replace("%(tenant)s", "%s")))
 
 
 def test_events_behind_a_gap_are_no_progress(plane: Plane, device: Device):

@@ -18,7 +18,7 @@ import typer
 from postseal.cli import ON_DEVICE, program
 from postseal.cli.own_device import parser
 from postseal.database.migrate import LIMIT_APPLICATIONS
-from postseal.fleet.alerts import RULES
+from postseal.fleet.alert_rules import RULES
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import pae, sign_payload, undecodable_identity, wrap
 from postseal.wire.payload import open_claims, read_claims

@@ -16,7 +16,8 @@ from postseal.console.visit import Page, Visit
 from postseal.errors import Outcome, Reason, Unavailable
 from postseal.feed.pusher import WEBHOOKS_OVERDUE
 from postseal.feed.webhooks import list_webhooks
-from postseal.fleet.alerts import Alert, AlertKind
+from postseal.fleet.alert_rules import AlertKind
+from postseal.fleet.alerts import Alert
 from postseal.registry.operation import Request
 from postseal.rules.delivery import Verdict
 

@@ -28,7 +28,7 @@ from postseal.errors import AdminError, Refused, Unavailable
 from postseal.feed import pusher, subscriptions, webhooks
 from postseal.feed.events import FeedReader
 from postseal.feed.pusher import Pusher
-from postseal.fleet import alerts
+from postseal.fleet import alert_rules
 from postseal.registry.operation import Operator
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.status import read_backlog
@@ -276,7 +276,7 @@ async def test_a_receiver_that_only_throttles_is_failing_after_eight_attempts(pr
             assert await project.pusher.once() == 1
             assert bool((await project.status()).failing_since_ms) == (attempt == 8)
     with as_owner(project.access) as owner:
-        assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
+        assert owner.execute(alert_rules.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
 
 
 async def test_another_pusher_repeats_the_batch_of_a_killed_process(project: Project, tmp_path: Path):
@@ -489,9 +489,9 @@ async def test_a_seek_past_the_refused_events_ends_the_alert(project: Project):
         await project.create(receiver)
         await project.pusher.once()
     with as_owner(project.access) as owner:
-        assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
+        assert owner.execute(alert_rules.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
         await project.run(subscriptions.seek_subscription, position=3)
-        assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 0
+        assert owner.execute(alert_rules.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 0
     status = await project.status()
     assert (status.failures, status.failing_since_ms, status.last_code, status.retry_at_ms) == (0, None, None, None)
 
