@@ -5,18 +5,21 @@ Records from libraries get the same format. No event contains a credential, code
 
 import logging
 import os
+import re
 import select
 import sys
 import time
 import traceback
-from collections.abc import Generator
+from collections.abc import Generator, Hashable
 from contextlib import contextmanager
+from functools import partial
 from typing import TextIO
 
 import structlog
 from structlog.typing import EventDict
 
 from postseal.errors import PostsealError, Unavailable
+from postseal.limits import Cache
 
 _PRE_CHAIN: tuple[structlog.typing.Processor, ...] = (
     structlog.contextvars.merge_contextvars,
@@ -25,8 +28,10 @@ _PRE_CHAIN: tuple[structlog.typing.Processor, ...] = (
 )
 
 TRACED_FRAMES = 5
-REPEAT_INTERVAL_S = 60.0
+LOG_EVERY_S = 10.0
+"""The same error is logged at most this often, because in an outage every request fails with it."""
 WRITE_WAIT_S = 0.1
+_NUMBERS = re.compile(r"[0-9a-f]*:[0-9a-f:]*|[0-9.]+")  # Matches numbers and IP addresses.
 _DISCARDED = ("discarding closed connection", "couldn't stop task")
 """The pool's warnings about connections that we closed or abandoned. Failures are logged as `database_failed`."""
 
@@ -34,22 +39,29 @@ _DISCARDED = ("discarding closed connection", "couldn't stop task")
 _log = structlog.get_logger("postseal")
 
 
-class _ThrottleLibraries(logging.Filter):
-    """Passes each message of psycopg and OpenTelemetry once per interval. During an outage, they log every attempt."""
+class Throttle:
+    """Limits a log line to one per cause every `every_s` seconds."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._last_s: dict[str, float] = {}
+    def __init__(self, every_s: float = LOG_EVERY_S) -> None:
+        self._logged = Cache[Hashable, bool](entries=10_000, ttl_s=every_s, clock=time.monotonic)
 
-    def filter(self, record: logging.LogRecord) -> bool:
-        """Return whether to log the record."""
-        if record.name.partition(".")[0] not in ("psycopg", "opentelemetry"):
-            return True
-        kind, now_s = str(record.msg), time.monotonic()
-        if kind.startswith(_DISCARDED) or now_s - self._last_s.get(kind, -REPEAT_INTERVAL_S) < REPEAT_INTERVAL_S:
+    def admit(self, *, why: object = None, **cause: object) -> bool:
+        """Return whether to log now. Pass the whole cause, so that an error that callers provoke cannot hide a fault.
+
+        Numbers in `why` are ignored, because a peer could vary them to flood the log.
+        """
+        key = _NUMBERS.sub("", str(why)), repr(cause)
+        if self._logged.peek(key):
             return False
-        self._last_s[kind] = now_s
+        self._logged.put(key, value=True)
         return True
+
+
+def _filter_libraries(throttle: Throttle, record: logging.LogRecord) -> bool:
+    """Throttle each message of psycopg and OpenTelemetry. During an outage, they log every attempt."""
+    if record.name.partition(".")[0] not in ("psycopg", "opentelemetry"):
+        return True
+    return not str(record.msg).startswith(_DISCARDED) and throttle.admit(message=record.msg)
 
 
 def _name_library_event(_logger: object, _method: str, fields: EventDict) -> EventDict:
@@ -105,7 +117,7 @@ def configure(level: str) -> None:
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=foreign, processors=renderers))
     # psycopg's logger sets its own level, so the handler must filter too.
     handler.setLevel(threshold)
-    handler.addFilter(_ThrottleLibraries())
+    handler.addFilter(partial(_filter_libraries, Throttle(every_s=60)))
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(threshold)

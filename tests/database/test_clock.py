@@ -3,6 +3,7 @@
 import asyncio
 import math
 import time
+from collections import OrderedDict
 from datetime import timedelta
 from pathlib import Path
 
@@ -190,8 +191,8 @@ def test_clock_skew_is_logged_once_an_hour_with_its_size(
     empty(shared_access)
     new_recipient(shared_access).publish()
     real, now_s = time.time, 0
-    failover._logged_skews.discard(600)
-    monkeypatch.setattr(failover._logged_skews, "_clock", lambda: now_s)
+    monkeypatch.setattr(failover._skew_throttle._logged, "_values", OrderedDict())
+    monkeypatch.setattr(failover._skew_throttle._logged, "_clock", lambda: now_s)
     monkeypatch.setattr(failover.time, "time", lambda: real() - 600)
     with capture_logs() as logs:
         check(shared_access)

@@ -11,6 +11,7 @@ import signal
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -609,7 +610,7 @@ def test_a_repeated_warning_of_psycopg_is_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
     caplog.set_level(logging.WARNING)
-    monkeypatch.setattr(caplog.handler, "filters", [logs._ThrottleLibraries()])
+    monkeypatch.setattr(caplog.handler, "filters", [partial(logs._filter_libraries, logs.Throttle(3600))])
     for name in ("psycopg.pool", "other"):
         for attempt in range(3):
             logging.getLogger(name).warning("attempt %d failed", attempt)

@@ -688,7 +688,7 @@ async def test_a_changed_cause_is_logged_again_after_a_pause(monkeypatch: pytest
     steps = [(0, "starting"), (0.5, "slow"), (0.4, "password"), (0.2, "password"), (5, "password"), (1, "mode")]
     with capture_logs() as logged:
         for pauses, database.connect_failure in steps:
-            now_s += pauses * pool.LOG_EVERY_S
+            now_s += pauses * status.LOG_EVERY_S
             with pytest.raises(Unavailable, match="see `not_ready`"):
                 await readiness.require()
     assert [line["connection"] for line in logged] == ["starting", "password", "mode"]

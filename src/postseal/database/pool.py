@@ -35,6 +35,7 @@ from postseal.database.transaction import (
 )
 from postseal.errors import DatabaseBusy, StartupError, Unavailable
 from postseal.limits import FairSemaphore, current_caller, has_connection, metered, pause_if_busy
+from postseal.logs import Throttle
 from postseal.tasks import start_shared
 
 T = TypeVar("T")
@@ -74,8 +75,6 @@ FAILING_FOR_S = 30.0
 """Failures expire after this time, because a process that is not ready gets no requests that could succeed."""
 OPTIONAL = "optional"
 """The `kind` prefix of work that no request depends on. Its failures are logged, but do not affect readiness."""
-LOG_EVERY_S = 10.0
-"""The same error is logged at most this often, because in an outage every request fails with it."""
 
 UNUSABLE = "the database cannot be used at the moment: retry, and see `database_failed` in the service's log"
 BUSY = "the request timed out because the database is busy with other work: retry it"
@@ -288,7 +287,7 @@ class Database:
         self.keeps_sessions = prepare
         """False if the settings say that a pooler in transaction mode may share server sessions."""
         self._failures: dict[str, Failures] = {}
-        self._logged_s: dict[str, float] = {}
+        self._log_throttle = Throttle()
         self._timeouts = 0
         self._was_used = False
         self._following: asyncio.Task[None] | None = None
@@ -388,17 +387,14 @@ class Database:
             stop_collecting()
 
     def _log_failure(self, error: psycopg.Error, kind: str) -> None:
-        # An error without an SQLSTATE is about the connection, and hits all kinds at once.
-        now_s, name = asyncio.get_running_loop().time(), f"{error.sqlstate and kind} {type(error).__name__}"
-        if now_s - self._logged_s.get(name, -LOG_EVERY_S) < LOG_EVERY_S:
-            return
-        self._logged_s[name] = now_s
         # Without an SQLSTATE the message is from libpq or the pool, and quotes no row.
         why = first_line(error) if isinstance(error, psycopg.OperationalError) and not error.sqlstate else None
         if isinstance(error, PoolTimeout):
             why = self.connect_failure or why
-        fields = {"error": type(error).__name__, "sqlstate": error.sqlstate, "kind": kind, "why": why}
-        _log.warning("database_failed", **fields, advice=ADVICE.get(error.sqlstate or ""))
+        cause = {"error": type(error).__name__, "sqlstate": error.sqlstate, "why": why}
+        # An error without an SQLSTATE is about the connection, and hits all kinds at once.
+        if self._log_throttle.admit(**cause, kind=error.sqlstate and kind):
+            _log.warning("database_failed", **cause, kind=kind, advice=ADVICE.get(error.sqlstate or ""))
 
     def failing(self) -> str | None:
         """Describe a kind of request that keeps failing, if there is one."""

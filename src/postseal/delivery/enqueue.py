@@ -43,7 +43,8 @@ from postseal.delivery.store import (
     new_id,
 )
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
-from postseal.limits import Cache, pause_if_busy, share_of
+from postseal.limits import pause_if_busy, share_of
+from postseal.logs import Throttle
 from postseal.registry import signing_keys
 from postseal.registry.kind_schemas import kinds_of
 from postseal.registry.kinds import TenantKinds
@@ -193,16 +194,7 @@ class Outbox:
     gate: WriteGate = dataclasses.field(default_factory=WriteGate)
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     tenant_kinds: TenantKinds = dataclasses.field(default_factory=TenantKinds)
-    logged_failures: Cache[tuple[str, str], bool] = dataclasses.field(
-        default_factory=lambda: Cache(entries=10_000, ttl_s=60.0, clock=time.monotonic), init=False
-    )
-
-    def should_log(self, tenant: str, failure: str) -> bool:
-        """Return True at most once a minute for each failure. Senders and retries would otherwise fill the log."""
-        if self.logged_failures.peek((tenant, failure)):
-            return False
-        self.logged_failures.put((tenant, failure), value=True)
-        return True
+    log_throttle: Throttle = dataclasses.field(default_factory=lambda: Throttle(every_s=60), init=False)
 
     async def find_kinds(self, connection: Connection, tenant: str, names: Iterable[object]) -> Kinds:
         """Return the deployment's kinds, and the tenant's kinds among `names`."""
@@ -498,7 +490,7 @@ class _Batch:
             await broadcast_queue.record_results(connection, self.tenant, done)
             if codes := Counter(str(target.code) for target in done if target.code):
                 project = items[0][0]
-                if self.outbox.should_log(self.tenant, f"{project} {sorted(codes)}"):
+                if self.outbox.log_throttle.admit(tenant=self.tenant, project=project, codes=sorted(codes)):
                     _log.warning("broadcast_commands_refused", tenant=self.tenant, project=project, codes=dict(codes))
             if len(done) < len(targets) or (number != waiting[-1].number and time.monotonic() >= self.deadline_s):
                 self.is_behind = True
@@ -617,7 +609,7 @@ class _Batch:
                     self.signed_bytes += len(payload)
                     return Envelope(payload, key.keyid, signature, message, hashlib.sha256(message).digest())
             self.signing_failure = code
-            if self.outbox.should_log(self.tenant, why):
+            if self.outbox.log_throttle.admit(tenant=self.tenant, why=why):
                 _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
         return NotEnqueued(delivery, self.signing_failure, self.signing_advice)
 

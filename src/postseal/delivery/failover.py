@@ -28,8 +28,7 @@ from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import NO_STANDBY, SET_PLANS, WAITS_FOR_STANDBY, Connection
 from postseal.delivery.pending import execute_indexed
 from postseal.errors import Unavailable
-from postseal.limits import Cache
-from postseal.logs import logging_errors
+from postseal.logs import Throttle, logging_errors
 from postseal.rules.delivery import Backoff
 from postseal.tasks import in_background
 
@@ -38,7 +37,7 @@ CLOCK_TOLERANCE_S: Final = 10.0
 DESTINATIONS_PER_CHECK: Final = 500
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
-_logged_skews = Cache[float, bool](entries=100, ttl_s=3_600, clock=time.monotonic)
+_skew_throttle = Throttle(every_s=3_600)
 
 Position = tuple[int, int]
 """The write-ahead log's position, and `timelines.ticks`, which `check_clock` raises regularly.
@@ -255,8 +254,9 @@ async def check_clock(connection: Connection, scan: ClockScan = START, *, lease_
         return START
     now_s, passed_s = row
     ahead_s = now_s - (before_s + time.time()) / 2
-    if abs(ahead_s) > CLOCK_TOLERANCE_S:
-        _warn_of_skew(round(ahead_s, -1))
+    if abs(ahead_s) > CLOCK_TOLERANCE_S and _skew_throttle.admit(ahead_s=round(ahead_s, -1)):
+        advice = "Synchronise the clocks of the database's machine and of this one."
+        _log.warning("clocks_differ", database_ahead_s=round(ahead_s, -1), advice=advice)
     if passed_s < -CLOCK_TOLERANCE_S:
         following = await _reschedule(connection, scan, lease_s)
         if following != scan:
@@ -334,15 +334,6 @@ async def infer_clock(connection: Connection, after: tuple[str, int]) -> tuple[s
     """
     parameters = {"tenant": after[0], "stream": after[1], "limit": DESTINATIONS_PER_CHECK}
     return await (await execute_indexed(connection, INFER_CLOCK, parameters)).fetchone() or ("", 0)
-
-
-def _warn_of_skew(ahead_s: float) -> None:
-    """Log each distinct skew at most once an hour."""
-    if _logged_skews.peek(ahead_s):
-        return
-    _logged_skews.put(ahead_s, value=True)
-    advice = "Synchronise the clocks of the database's machine and of this one."
-    _log.warning("clocks_differ", database_ahead_s=ahead_s, advice=advice)
 
 
 @asynccontextmanager

@@ -22,7 +22,7 @@ import structlog
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
-from postseal.database.pool import LOG_EVERY_S, Connection, Database
+from postseal.database.pool import Connection, Database
 from postseal.delivery import queue
 from postseal.delivery.destination_secrets import Target, Targets
 from postseal.delivery.pending import EXPIRE_LISTED, end_listed, find_expired
@@ -32,7 +32,7 @@ from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_S, Concurrency, Due, TenantScheduler
 from postseal.errors import TenantFenced, Unavailable
 from postseal.limits import Rate, RateLimiter, metered, paused
-from postseal.logs import cause_of, logging_errors
+from postseal.logs import Throttle, cause_of, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.rules.flow import Flow
@@ -180,7 +180,7 @@ class Worker:
         )
         self._limiter = RateLimiter(config.rate, clock)
         self._limited_until_s: dict[str, float] = {}
-        self._quiet_until_s: dict[type[Exception], float] = {}  # In an outage, every batch has the same error.
+        self._log_throttle = Throttle()
         self._outage = OutageDetector()
         self._stalls = 0
         self._stall_deadline_s = inf  # If `_watch_stalls` has not run again by then, the process was frozen.
@@ -320,8 +320,7 @@ class Worker:
                 _log.warning("batch_timed_out", tenant=dues[0].tenant, seconds=self._config.batch_timeout_s)
             except Exception as error:  # noqa: BLE001 - a failed batch must not stop the others
                 self.failed_batches += 1
-                if self._clock() >= self._quiet_until_s.get(type(error), -inf):
-                    self._quiet_until_s[type(error)] = self._clock() + LOG_EVERY_S
+                if self._log_throttle.admit(**cause_of(error)):
                     _log.warning("batch_failed", **cause_of(error))
 
     async def _run_batch(self, dues: Sequence[Due], on_sent: Callable[[], None] = lambda: None) -> BatchReport:

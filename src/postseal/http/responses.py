@@ -29,7 +29,8 @@ Header = tuple[bytes, bytes]
 
 LIMITED_DELAY_S = 0.1
 """Maximum delay of a 429 response. It slows down clients that retry immediately."""
-LOG_LINES_PER_S = 20  # Per reason and process.
+LOG_LINES_PER_S = 20  # Per process, for each reason and for each fault.
+MAX_LOG_LIMITS = 50  # Further faults share one limit, because a custom verifier can word each fault differently.
 RETRY_S = {
     Reason.UNAVAILABLE: 1,  # A lost database connection is replaced within a second.
     Reason.SIGNING_UNAVAILABLE: 5,
@@ -216,7 +217,7 @@ class Refusals:
     def __init__(self, metrics: Metrics, audit: RefusalAudit) -> None:
         self._metrics = metrics
         self._audit = audit
-        self._in_this_second: dict[Reason, int] = {}
+        self._in_this_second: dict[tuple[Reason, str | None], int] = {}
 
     def audit(
         self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, project: str | None, action: str
@@ -231,16 +232,18 @@ class Refusals:
 
         Only the id of a well-formed `credential` is logged. The id is public, and the client may have invented it.
         """
-        reason = refusal.reason
+        reason, fault = refusal.reason, None
         self._metrics.refusals[reason].inc()
         fields: dict[str, str] = {}
         if reason is Reason.UNAVAILABLE:
             fields = {"cause": "excess" if refusal.is_excess else "fault", "why": refusal.why or refusal.detail}
             self._metrics.unavailable[fields["cause"]].inc()
-        before = self._in_this_second.get(reason, 0)
+            if not refusal.is_excess:  # Callers can repeat some faults at will, such as that of a fenced tenant.
+                fault = fields["why"] if len(self._in_this_second) < MAX_LOG_LIMITS else ""
+        before = self._in_this_second.get((reason, fault), 0)
         if not before:
-            asyncio.get_running_loop().call_later(1, self._log_suppressed, reason)
-        self._in_this_second[reason] = before + 1
+            asyncio.get_running_loop().call_later(1, self._log_suppressed, reason, fault)
+        self._in_this_second[reason, fault] = before + 1
         if before < LOG_LINES_PER_S:
             try:
                 credential_id = str(parse_credential(credential or "").credential_id)
@@ -258,7 +261,7 @@ class Refusals:
                 **fields,
             )
 
-    def _log_suppressed(self, reason: Reason) -> None:
-        suppressed = self._in_this_second.pop(reason) - LOG_LINES_PER_S
+    def _log_suppressed(self, reason: Reason, fault: str | None) -> None:
+        suppressed = self._in_this_second.pop((reason, fault)) - LOG_LINES_PER_S
         if suppressed > 0:
             _log.info("refusal log lines suppressed", reason=reason.value, refusals=suppressed)

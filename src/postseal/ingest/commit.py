@@ -21,7 +21,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.database.clock import boot_time
 from postseal.database.exchange import exchange
-from postseal.database.pool import ADVICE, CANNOT_CONNECT, LOG_EVERY_S, Failures, describe_error
+from postseal.database.pool import ADVICE, CANNOT_CONNECT, Failures, describe_error
 from postseal.database.session import SERVER_FULL, NotConnected, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
@@ -39,7 +39,7 @@ from postseal.database.transaction import (
 from postseal.errors import Outcome, Reason, Receipt, Refusal, TenantFenced, Unavailable, Verdict, unavailable
 from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, StalledFeeds, commit_group, open_group
 from postseal.limits import Cache
-from postseal.logs import cause_of
+from postseal.logs import Throttle, cause_of
 from postseal.metrics import CommitResult, Metrics
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import StreamKey, decide
@@ -274,7 +274,7 @@ class CommitConnection:
             entries=KEY_USE_CACHE_ENTRIES, ttl_s=KEY_USE_INTERVAL_S, clock=boot_time
         )
         self._failures = Failures()
-        self._logged_s: dict[str, float] = {}
+        self._log_throttle = Throttle()
         self._skip_locked_until_s = 0.0
         self._skips_locked = False
         self._stalled_feeds = StalledFeeds()
@@ -391,14 +391,11 @@ class CommitConnection:
         if entries and isinstance(error, psycopg.Error):
             tenant, *others = {entry.caller.tenant for entry in entries}
             self._failures.add(error, None if others else tenant)
-        cause, now_s = cause_of(error), time.monotonic()
-        kind = f"{cause['error']} {cause.get('sqlstate')}"
-        if now_s - self._logged_s.get(kind, -LOG_EVERY_S) < LOG_EVERY_S:
-            return
-        self._logged_s[kind] = now_s
+        cause = cause_of(error)
         if isinstance(error, psycopg.OperationalError) and not error.sqlstate:  # libpq's messages quote no row.
             cause["why"] = first_line(error)
-        _log.warning("group_failed", entries=len(entries), **cause, advice=ADVICE.get(str(cause.get("sqlstate"))))
+        if self._log_throttle.admit(**cause):
+            _log.warning("group_failed", entries=len(entries), **cause, advice=ADVICE.get(str(cause.get("sqlstate"))))
 
     async def _lock_decide_write(
         self, connection: Connection, entries: Sequence[Entry]

@@ -24,7 +24,7 @@ from postseal.database.migrate import (
     find_wrong_owner,
     has_current_schema,
 )
-from postseal.database.pool import CANNOT_CONNECT, LOG_EVERY_S, OPTIONAL, VOLUME_FULL, Database, describe_error
+from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
@@ -39,7 +39,7 @@ from postseal.feed.pusher import WEBHOOKS_OVERDUE, Pusher
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
 from postseal.limits import contending
-from postseal.logs import cause_of, logging_errors
+from postseal.logs import LOG_EVERY_S, cause_of, logging_errors
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
 from postseal.registry.signing_keys import PemFolder, SigningKeys

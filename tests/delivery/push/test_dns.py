@@ -16,6 +16,7 @@ from receivers import DELIVERED, NO_CONTENT, local_sender, push, receiving, resp
 
 from postseal.delivery.push import addresses, http
 from postseal.delivery.push.addresses import MAX_THREADS, SHARED_THREADS, AddressRefused, Resolver, ResolverBusy
+from postseal.logs import Throttle
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
 from until import LoopClock, until_async
@@ -163,7 +164,7 @@ async def test_hanging_lookups_cost_no_attempt_and_log_once(
     proxy: str | None, release: threading.Event, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(http, "_log", log := Mock())
-    http._log_resolver_busy_once.cache_clear()
+    monkeypatch.setattr(http, "_resolver_throttle", Throttle(3_600))
     async with local_sender(connect_timeout_s=0.2, proxy=proxy) as sender:
         results = await asyncio.gather(*(sender.send(to(f"http://slow-{n}.example/")) for n in range(27)))
         assert {tenant for tenant, _ in sender._resolver._running} == {"acme"}

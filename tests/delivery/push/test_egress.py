@@ -73,7 +73,7 @@ async def test_each_fault_of_the_proxy_is_logged_with_its_cause_every_ten_minute
     """Regression: the first fault logged a line without a cause, and later faults logged nothing."""
     faults = [response(status, "Connection: close") for status in (403, 403, 407, 502, 403)]
     real, ahead_s = time.monotonic, 0
-    monkeypatch.setattr("postseal.delivery.push.http.time", Mock(monotonic=lambda: real() + ahead_s))
+    monkeypatch.setattr("postseal.logs.time", Mock(monotonic=lambda: real() + ahead_s))
     async with (
         receiving(*faults) as proxy,
         local_sender(proxy=f"http://user:hush@127.0.0.1:{proxy.port}", proxy_resolves=True) as sender,

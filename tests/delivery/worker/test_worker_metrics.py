@@ -18,6 +18,7 @@ from postseal.database.pool import FAILURES_IN_A_ROW, Database
 from postseal.delivery.push.http import Sender
 from postseal.delivery.worker import Worker
 from postseal.errors import Unavailable
+from postseal.logs import Throttle
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.compose import Service, running_service
 from postseal.service.status import read_outbound_backlog
@@ -186,7 +187,7 @@ async def test_failing_claims_make_the_process_unready(access: Access, tmp_path:
     monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 60.0)
     make_destination(access, queued=1)
     sql(access, "ALTER TABLE attempts RENAME code TO lost")
-    monkeypatch.setattr("postseal.delivery.worker.LOG_EVERY_S", 86_400.0)
+    monkeypatch.setattr("postseal.delivery.worker.Throttle", lambda: Throttle(86_400))
     with capture_logs() as logs:
         async with serving(access, tmp_path, at_once()) as (service, worker):
             await until_async(lambda: worker.failed_batches >= 2 * FAILURES_IN_A_ROW)
@@ -213,7 +214,6 @@ async def test_a_worker_without_connections_is_reported_but_the_process_stays_re
             async with running_worker(settings, access, sender=at_once()) as delivery:
                 service.sampler.watch(delivery.worker, delivery.database)
                 service.readiness.watch(delivery.database)
-                patch.setattr("postseal.database.pool.LOG_EVERY_S", 0.0)
                 await until_async(lambda: (shown(service, "pool_timeouts_total", pool="worker") or 0) > 3)
                 await until_async(lambda: any("too many connections" in str(line.get("why")) for line in logs))
         await service.readiness.require()

@@ -40,8 +40,8 @@ from postseal.delivery.push.connections import (
     ResponseTooLarge,
 )
 from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
-from postseal.limits import Cache, paused
-from postseal.logs import cause_of
+from postseal.limits import paused
+from postseal.logs import Throttle, cause_of
 from postseal.process import OUT_OF_RESOURCES
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
@@ -54,7 +54,6 @@ MAX_TEST_ATTEMPTS = 4
 MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
-_NUMBERS = re.compile(r"[0-9a-f]*:[0-9a-f:]*|[0-9.]+")  # Matches numbers and IP addresses.
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _LIMIT_PARAMETER = re.compile(r"; *([rt])=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-10
 _LIMIT_MEMBER = re.compile(r"(?:^|,) *(remaining|reset)=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-07
@@ -67,6 +66,7 @@ _CODE_BY_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
 _CODE_BY_CLASS = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATUS_5XX}
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.delivery.push")
+_resolver_throttle = Throttle(every_s=3_600)
 
 
 class PushRequest(Struct, frozen=True):
@@ -150,7 +150,7 @@ class HttpSender:
         self._allow_http, self._proxy_resolves = allow_http, proxy_resolves
         self._timeout_s, self._now = timeout_s, now
         self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
-        self._has_warned = Cache[tuple[str, str], bool](entries=10_000, ttl_s=600, clock=time.monotonic)
+        self._log_throttle = Throttle(every_s=600)
         self._receiver_order, self._proxy_order = AddressOrder(), AddressOrder()
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
@@ -186,10 +186,7 @@ class HttpSender:
 
         Advice may name an IP address, even one that is the URL's host. It must quote no other part of the URL.
         """
-        cause = _NUMBERS.sub("", result.advice or "")  # A receiver could vary the numbers to flood the log.
-        key = request.tenant, cause
-        if cause and not self._has_warned.peek(key):
-            self._has_warned.put(key, value=True)
+        if result.advice and self._log_throttle.admit(tenant=request.tenant, why=result.advice):
             names = {"tenant": request.tenant, "project": request.project, "destination": request.destination}
             _log.warning("attempt_failed", **names, code=result.code, advice=result.advice)
 
@@ -385,14 +382,14 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case connections.ReceiverSilent():
             is_unreachable = isinstance(error, connections.ReceiverUnreachable)
             return AttemptResult(Code.CONNECT_FAILED if is_unreachable else Code.ANSWER_INVALID, advice=str(error))
-        case ResolverBusy():
-            _log_resolver_busy_once(tenant, time.monotonic() // 3600)
+        case ResolverBusy() | socket.gaierror():  # One lookup cannot tell whose name servers failed.
+            if isinstance(error, ResolverBusy) and _resolver_throttle.admit(tenant=tenant):
+                advice = "Hanging DNS lookups delay other names too. Test each host that shows dns_failed."
+                _log.warning("look_ups_delayed", tenant=tenant, advice=advice)
             return AttemptResult(Code.DNS_FAILED, ours=not sent)
         case tls.HandshakesBusy():
             advice = "Costly TLS handshakes or a limit on threads delay this one. Test receivers that show tls_failed."
             return AttemptResult(Code.SENDER_FAILED, ours=not sent, advice=advice)
-        case socket.gaierror():  # One lookup cannot tell whether the receiver's name servers failed, or ours.
-            return AttemptResult(Code.DNS_FAILED, ours=not sent)
         case TimeoutError():
             return AttemptResult(Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT)
         case ssl.SSLError():
@@ -441,12 +438,6 @@ def _explain_tls_error(error: ssl.SSLError, *, is_connected: bool) -> str | None
         case _:
             reason = getattr(error, "reason", None)
             return f"TLS failed ({reason}). Check the receiver's TLS settings." if reason else None
-
-
-@lru_cache(maxsize=1_000)
-def _log_resolver_busy_once(tenant: str, _hour: float) -> None:
-    advice = "Hanging DNS lookups delay other names too. Test each host that shows dns_failed."
-    _log.warning("look_ups_delayed", tenant=tenant, advice=advice)
 
 
 def http_sender(settings: Settings, max_connections: int) -> HttpSender:
