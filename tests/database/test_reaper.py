@@ -123,6 +123,19 @@ def test_a_copy_is_terminated_only_when_it_stops(access: Access):
         assert [event["backend"] for event in logs] == [client.info.backend_pid]
 
 
+@pytest.mark.new_database
+def test_the_reaper_runs_no_function_of_another_schema(access: Access):
+    """A function with the exact argument types is preferred to the catalogue's, even if its schema comes later."""
+    reaper = embedded_reaper(access)
+    with closing(psycopg.connect(access.owner, autocommit=True)) as client, capture_logs() as logs:
+        client.execute("CREATE FUNCTION public.concat_ws(text, int, timestamptz, bigint) RETURNS text RETURN $2 / 0")
+        client.execute("BEGIN")
+        until(lambda: wait_event(access, client) == "idle in transaction/ClientRead")
+        check(reaper, access, 0)
+        check(reaper, access, 60)
+    assert [line["why"] for line in logs] == ["frozen"]
+
+
 def test_a_working_session_is_left_alone_without_track_activities(access: Access):
     """Regression: the session's state never changed, so it counted as frozen."""
     untracked = replace(access, owner=f"{access.owner} options='-c track_activities=off'")

@@ -185,3 +185,10 @@ async def test_a_cancelled_probe_closes_its_socket(monkeypatch: pytest.MonkeyPat
         probing.cancel()
         await asyncio.wait([probing])
         read_until_closed(silent)
+
+
+@pytest.mark.new_database
+def test_the_guard_runs_no_function_of_another_schema(access: Access):
+    with psycopg.connect(access.owner, autocommit=True) as guard:
+        guard.execute("CREATE FUNCTION public.concat_ws(text, timestamptz, bigint) RETURNS text RETURN 1 / 0")
+        guard.execute(watchdog.GUARD.format(pid="0", after_s="1", every_s="1"))

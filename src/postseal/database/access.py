@@ -11,6 +11,7 @@ from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, LiteralString
 
@@ -18,7 +19,9 @@ import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
+from postseal.database import arrays
 from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
+from postseal.database.exchange import Statement, exchange
 from postseal.database.migrate import (
     Migration,
     check_durability,
@@ -267,14 +270,14 @@ WHERE l.locktype = 'virtualxid' AND l.granted AND a.datname = current_database()
 TERMINATE_FROZEN: LiteralString = """
 SELECT a.pid, position,
        CASE WHEN position = ANY (%(frozen)s::text[])
-                 OR %(is_service)s AND a.application_name <> 'postseal recover'
-                    AND a.state_change < now() - make_interval(secs => %(after_s)s)
+                 OR session_user = ANY (%(service_roles)s::text[]) AND a.application_name <> 'postseal recover'
+                    AND a.state_change < now() - %(after)s::interval
             THEN pg_terminate_backend(a.pid) END
 FROM pg_stat_activity a LEFT JOIN pg_stat_progress_copy c USING (pid),
      concat_ws(' ', a.pid, a.state_change, c.bytes_processed) AS position
 WHERE a.datname = current_database() AND a.usename = session_user
   AND a.state NOT IN ('idle', 'disabled') AND a.wait_event IN ('ClientRead', 'ClientWrite')
-  AND (%(is_service)s OR a.application_name = current_setting('application_name'))
+  AND (session_user = ANY (%(service_roles)s::text[]) OR a.application_name = current_setting('application_name'))
 """
 
 # Terminates applications' sessions that abuse locks in one of two ways:
@@ -288,13 +291,14 @@ WITH sessions AS MATERIALIZED (
            bool_or(l.locktype = 'relation' AND c.relnamespace = to_regnamespace('postseal')
                    AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock')) AS is_blocking
     FROM pg_stat_activity a JOIN pg_locks l USING (pid) LEFT JOIN pg_class c ON c.oid = l.relation
-    WHERE a.datname = current_database() AND pg_has_role(a.usesysid, to_regrole(%(prefix)s || '_enqueue'), 'MEMBER')
-      AND NOT pg_has_role(a.usesysid, to_regrole(%(prefix)s || '_owner'), 'MEMBER') AND l.mode <> 'SIReadLock'
+    WHERE a.datname = current_database()
+      AND pg_has_role(a.usesysid, to_regrole(%(prefix)s::text || '_enqueue'), 'MEMBER')
+      AND NOT pg_has_role(a.usesysid, to_regrole(%(prefix)s::text || '_owner'), 'MEMBER') AND l.mode <> 'SIReadLock'
     GROUP BY a.pid, a.usename
 )
 SELECT pid, usename, CASE WHEN is_blocking THEN 'table_lock' ELSE 'too_many_locks' END, pg_terminate_backend(pid)
 FROM sessions
-WHERE is_blocking OR login_locks > %(max_locks)s AND locks > current_setting('max_locks_per_transaction')::int
+WHERE is_blocking OR login_locks > %(max_locks)s::bigint AND locks > current_setting('max_locks_per_transaction')::int
 """
 
 
@@ -350,7 +354,7 @@ class Reaper:
     async def check(self, connection: Connection, now_s: float) -> None:
         """Terminate frozen sessions. Connects as another role only if its transaction was open at the last check."""
         if self._access.disk is not None:
-            parameters = {"prefix": self._access.prefix, "max_locks": MAX_LOCKS_PER_LOGIN}
+            parameters = {"prefix": self._access.prefix.encode(), "max_locks": arrays.int8(MAX_LOCKS_PER_LOGIN)}
             for pid, role, why, _ in await _fetch(connection, TERMINATE_APPLICATIONS, parameters):
                 self._log.warning("database_session_terminated", role=role, backend=pid, why=why)
         [[is_tracked]] = await _fetch(connection, "SELECT current_setting('track_activities')::boolean", {})
@@ -389,7 +393,8 @@ class Reaper:
         """Terminate the frozen sessions of one role. Returns the `position` of each session awaiting its client."""
         role = connection.info.user
         frozen = [position for position, since_s in self._waiting_since_s.items() if now_s - since_s >= FROZEN_AFTER_S]
-        parameters = {"frozen": frozen, "is_service": role in self._roles, "after_s": FROZEN_AFTER_S}
+        after = arrays.interval(timedelta(seconds=FROZEN_AFTER_S))
+        parameters = {"frozen": arrays.texts(frozen), "service_roles": arrays.texts(list(self._roles)), "after": after}
         rows = await _fetch(connection, TERMINATE_FROZEN, parameters)
         for pid, position, is_terminated in rows:
             if is_terminated and position not in self._terminated_s:
@@ -402,6 +407,9 @@ class Reaper:
         return [position for _, position, _ in rows]
 
 
-async def _fetch(connection: Connection, query: LiteralString, parameters: dict[str, Any]) -> list[tuple[Any, ...]]:
-    cursor = await within_deadline(connection, connection.execute(query, parameters), CHECK_DEADLINE_S)
-    return await cursor.fetchall()
+async def _fetch(connection: Connection, query: LiteralString, parameters: dict[str, bytes]) -> list[tuple[Any, ...]]:
+    # Another login's function in `public` could otherwise run as the reaper. The setting lasts for this exchange only.
+    set_path = Statement("SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true)")
+    calls = [set_path(), Statement(query)(**parameters)]
+    _, result = await within_deadline(connection, exchange(connection, calls), CHECK_DEADLINE_S)
+    return result.rows

@@ -47,9 +47,10 @@ MISSING_GUARD_ADVICE = (
 GUARD: LiteralString = """
 DO $$
 DECLARE
-    progress text; before text; is_waiting boolean; since timestamptz := clock_timestamp();
+    progress pg_catalog.text; before pg_catalog.text; is_waiting boolean; since pg_catalog.timestamptz;
 BEGIN
     LOOP
+        SET LOCAL search_path = pg_catalog, pg_temp;
         SELECT concat_ws(' ', a.state_change, c.bytes_processed),
                a.state = 'active' AND a.wait_event IN ('ClientRead', 'ClientWrite')
         INTO progress, is_waiting
