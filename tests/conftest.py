@@ -166,6 +166,7 @@ def long_timeouts() -> Iterator[None]:
             "delivery.relay.SEARCH_TIMEOUT_S",
             "delivery.relay.SIGNING_BUDGET_S",
             "delivery.relay.SLACK_S",
+            "delivery.relay.TURN_S",
             "device.status.SLOW_RESPONSE_S",
             "registry.signing_keys.SIGN_TIMEOUT_S",
             "service.status.BACKLOG_DEADLINE_S",
