@@ -146,7 +146,7 @@ def test_a_target_lists_unexpired_secrets_newest_first(access: Access):
     add_secret(orders, "v1", b"third")
     orders.as_owner("UPDATE destination_secrets SET sign_until = now() WHERE encrypted IN ('first', 'second')")
     signing = targets(orders, orders.stream)[orders.stream].secrets
-    assert [secret.encrypted for secret in signing] == [b"third", b"asymmetric"]
+    assert [encrypted for _, encrypted in signing] == [b"third", b"asymmetric"]
     orders.disable()
     assert targets(orders, orders.stream)[orders.stream].disabled
 

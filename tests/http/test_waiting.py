@@ -49,9 +49,9 @@ def looks(monkeypatch: pytest.MonkeyPatch) -> Looks:
     """Record each completed database poll."""
     done = Looks()
 
-    async def look(connection: Connection, wanted: Sequence[StreamKey]) -> dict[str, int]:
-        reached = await read_positions(connection, wanted)
-        done.put(Look(time.monotonic(), [stream.stream for stream in wanted]))
+    async def look(connection: Connection, sources: Sequence[StreamKey]) -> dict[str, int]:
+        reached = await read_positions(connection, sources)
+        done.put(Look(time.monotonic(), [stream.stream for stream in sources]))
         return reached
 
     monkeypatch.setattr(polls, "read_positions", look)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Final, Literal, LiteralString, NamedTuple
+from typing import Annotated, Final, Literal, LiteralString
 from uuid import UUID, uuid4
 
 import psycopg
@@ -149,20 +149,13 @@ async def add_secrets(operator: Operator, stream: int, schemes: Sequence[Scheme]
     return added
 
 
-class EncryptedSecret(NamedTuple):
-    """A secret as it is stored."""
-
-    scheme: str
-    encrypted: bytes
-
-
 @dataclass(frozen=True, slots=True)
 class TargetRow:
     """A destination as the worker needs it, with its valid secrets, newest first."""
 
     url: str | None
     disabled: bool
-    secrets: list[EncryptedSecret] = field(repr=False)
+    secrets: list[tuple[str, bytes]] = field(repr=False)  # The scheme and the encrypted key.
 
 
 READ_TARGETS: LiteralString = """
@@ -185,7 +178,7 @@ async def read_targets(connection: Connection, tenant: str, streams: Sequence[in
             for stream, url, disabled, scheme, encrypted in await cursor.fetchall():
                 target = targets.setdefault(stream, TargetRow(url, disabled, []))
                 if scheme is not None:
-                    target.secrets.append(EncryptedSecret(scheme, encrypted))
+                    target.secrets.append((scheme, encrypted))
     return targets
 
 
@@ -223,8 +216,7 @@ class Targets:
             if row.disabled or row.url is None:
                 continue
             try:
-                secrets = self._key.open_all(tenant, stream, [(each.scheme, each.encrypted) for each in row.secrets])
-                targets[stream] = Target(secrets)
+                targets[stream] = Target(self._key.open_all(tenant, stream, row.secrets))
             except SecretUnusable:
                 targets[stream] = Target(fault=Code.SECRET_UNUSABLE)
                 unusable += 1

@@ -25,7 +25,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.access import WriteGate
 from postseal.database.migrate import find_failover_risk
 from postseal.database.pool import OPTIONAL, Database
-from postseal.database.transaction import NO_STANDBY, SET_PLANS, WAITS_FOR_STANDBY, Connection
+from postseal.database.transaction import NO_STANDBY, WAITS_FOR_STANDBY, Connection
 from postseal.delivery.pending import execute_indexed
 from postseal.errors import Unavailable
 from postseal.logs import Throttle, logging_errors
@@ -277,8 +277,7 @@ async def _reschedule(connection: Connection, scan: ClockScan, lease_s: float) -
     retries = Backoff()
     parameters = {"tenant": tenant, "stream": stream, "sequence": sequence, "lease_s": lease_s}
     parameters |= {"base_s": retries.base_s, "factor": retries.factor, "cap_s": retries.cap_s}
-    await connection.execute(f"SELECT {SET_PLANS}")
-    delivery = await (await connection.execute(MOVE_DELIVERIES, parameters)).fetchone()
+    delivery = await (await execute_indexed(connection, MOVE_DELIVERIES, parameters)).fetchone()
     tenant, identifier = scan.intent
     intent = await (await connection.execute(MOVE_INTENTS, {"tenant": tenant, "delivery": identifier})).fetchone()
     return ClockScan(

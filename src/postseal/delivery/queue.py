@@ -614,12 +614,7 @@ JOIN queue q ON q.tenant = ANY (ARRAY[a.tenant]) AND q.stream = a.stream AND q.s
 
 async def read_fences(connection: Connection, tenant: str, keys: Collection[QueueKey]) -> dict[QueueKey, Fence]:
     """Read the fences of leased deliveries. No lock is needed: settling checks the token again."""
-    parameters = {
-        "tenant": arrays.repeated(tenant, len(keys)),
-        "stream": arrays.int8s([stream for stream, _ in keys]),
-        "sequence": arrays.int8s([sequence for _, sequence in keys]),
-    }
-    rows = await _execute(connection, READ_FENCES, parameters)
+    rows = await _execute(connection, READ_FENCES, _pack_keys(tenant, keys))
     return {(stream, sequence): Fence(*fence) for stream, sequence, *fence in rows}
 
 
@@ -682,13 +677,7 @@ RETURNING q.sequence
 
 async def expire_replaced(connection: Connection, tenant: str, new: dict[QueueKey, str]) -> None:
     """Expire the deliveries that are replaced. `new` maps each new delivery to its replace key."""
-    parameters = {
-        "tenant": arrays.repeated(tenant, len(new)),
-        "stream": arrays.int8s([stream for stream, _ in new]),
-        "sequence": arrays.int8s([sequence for _, sequence in new]),
-        "key": arrays.texts(list(new.values())),
-    }
-    await _execute(connection, EXPIRE_REPLACED, parameters)
+    await _execute(connection, EXPIRE_REPLACED, _pack_keys(tenant, new) | {"key": arrays.texts(list(new.values()))})
 
 
 FIND_REPLACEABLE: LiteralString = """
@@ -719,11 +708,16 @@ async def find_replaceable(
     return set(await _execute(connection, FIND_REPLACEABLE, parameters))
 
 
-def _pack_fences(tenant: str, leases: Sequence[Lease | Settlement]) -> dict[str, bytes]:
+def _pack_keys(tenant: str, keys: Collection[QueueKey]) -> dict[str, bytes]:
     return {
-        "tenant": arrays.repeated(tenant, len(leases)),
-        "stream": arrays.int8s([lease.stream for lease in leases]),
-        "sequence": arrays.int8s([lease.sequence for lease in leases]),
+        "tenant": arrays.repeated(tenant, len(keys)),
+        "stream": arrays.int8s([stream for stream, _ in keys]),
+        "sequence": arrays.int8s([sequence for _, sequence in keys]),
+    }
+
+
+def _pack_fences(tenant: str, leases: Sequence[Lease | Settlement]) -> dict[str, bytes]:
+    return _pack_keys(tenant, [(lease.stream, lease.sequence) for lease in leases]) | {
         "attempt": arrays.int8s([lease.attempt for lease in leases]),
         "token": arrays.uuids([lease.token.bytes for lease in leases]),
     }

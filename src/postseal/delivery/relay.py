@@ -32,6 +32,7 @@ from postseal.database.pool import TIMEOUTS, Database, is_persistent
 from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, STATEMENT_TIMEOUT, Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.enqueue import GROUP_LOCK_TIMEOUT, MAX_ENQUEUED, DeliveryRequest, Enqueued, LockTimedOut, Outbox
+from postseal.delivery.pending import execute_indexed
 from postseal.errors import Unavailable
 from postseal.limits import Cache, pause_if_busy
 from postseal.logs import logging_errors
@@ -195,8 +196,7 @@ class Relay:
         """Make the first intent of blocked destinations due. A tenant's destinations take turns. Raises Unavailable."""
 
         async def list_tenants(connection: Connection) -> list[str]:
-            await connection.execute(f"SELECT {SET_PLANS}")
-            return [tenant async for (tenant,) in await connection.execute(BLOCKED_TENANTS)]
+            return [tenant async for (tenant,) in await execute_indexed(connection, BLOCKED_TENANTS, {})]
 
         for tenant in await self._database.transact(list_tenants, tenant=None):
             if stop and stop.is_set():
@@ -483,8 +483,7 @@ async def take_intents(
     """
     limits = {"limit": limit, "again": limit // 2, "max_bytes": BATCH_BYTES}
     parameters = {"tenant": tenant, "project": project, "delivery": only, **limits}
-    await connection.execute(f"SELECT {SET_PLANS}")
-    cursor = await connection.execute(TAKE_INTENTS if only is None else TAKE_INTENT, parameters)
+    cursor = await execute_indexed(connection, TAKE_INTENTS if only is None else TAKE_INTENT, parameters)
     return [WaitingIntent(*row) for row in await cursor.fetchall()]
 
 
@@ -578,8 +577,7 @@ SELECT * FROM blocked OFFSET 1 LIMIT %(limit)s
 async def wake_first_intents(connection: Connection, tenant: str, after: tuple[str, str]) -> tuple[str, str]:
     """Wake one intent for each of the next blocked destinations. Returns `after` for the next call."""
     parameters = {"tenant": tenant, "project": after[0], "destination": after[1], "limit": MAX_WOKEN_DESTINATIONS}
-    await connection.execute(f"SELECT {SET_PLANS}")
-    names = await (await connection.execute(BLOCKED_DESTINATIONS, parameters)).fetchall()
+    names = await (await execute_indexed(connection, BLOCKED_DESTINATIONS, parameters)).fetchall()
     await wake_intents(connection, tenant, names, 1)
     return names[-1] if len(names) == MAX_WOKEN_DESTINATIONS else ("", "")
 

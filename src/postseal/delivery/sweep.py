@@ -24,7 +24,8 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.database.transaction import SET_PLANS, Connection
+from postseal.database.transaction import Connection
+from postseal.delivery.pending import execute_indexed
 from postseal.logs import cause_of
 from postseal.registry.feed import FeedKey, trim
 from postseal.registry.operation import Document, Operator, Request, Result, operation
@@ -90,9 +91,8 @@ WHERE s.tenant = ANY (ARRAY[e.tenant]) AND s.stream = e.stream AND s.sequence = 
 
 async def set_expiries(connection: Connection, *, default_retention_s: int, most: int = MAX_BATCH) -> int:
     """Set the payload expiry of the oldest settled deliveries that have none, and return their number."""
-    await connection.execute(f"SELECT {SET_PLANS}")
     parameters = {"most": min(most, MAX_BATCH), "default_s": default_retention_s, "skew_s": clock.MAX_SKEW_S}
-    return (await connection.execute(SET_EXPIRIES, parameters)).rowcount
+    return (await execute_indexed(connection, SET_EXPIRIES, parameters)).rowcount
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,9 +149,8 @@ WHERE p.tenant = ANY (ARRAY[e.tenant]) AND p.stream = e.stream AND p.sequence = 
 async def delete_expired(connection: Connection, *, after: str, most: int = MAX_BATCH) -> Swept:
     """Delete expired payloads of the tenants after `after`, except tenants that are locked or have a legal hold."""
     most = min(most, MAX_BATCH)
-    await connection.execute(f"SELECT {SET_PLANS}")
     bounds = {"after": after, "tenants": min(most, MAX_TENANTS), "scanned": MAX_SCANNED}
-    [[locked, candidates, through]] = await (await connection.execute(LOCK_TENANTS, bounds)).fetchall()
+    [[locked, candidates, through]] = await (await execute_indexed(connection, LOCK_TENANTS, bounds)).fetchall()
     deleted = (await connection.execute(DELETE_EXPIRED, {"tenants": locked, "most": most})).rowcount if locked else 0
     return Swept(deleted, through, has_skipped=len(locked) < candidates)
 
@@ -191,8 +190,7 @@ CROSS JOIN LATERAL (
 
 async def next_expired(connection: Connection, *, after: str) -> Expired | None:
     """Count the expired payloads of the next tenant that has any."""
-    await connection.execute(f"SELECT {SET_PLANS}")
-    row = await (await connection.execute(COUNT_EXPIRED, {"after": after, "most": MAX_COUNTED})).fetchone()
+    row = await (await execute_indexed(connection, COUNT_EXPIRED, {"after": after, "most": MAX_COUNTED})).fetchone()
     return Expired(*row) if row else None
 
 

@@ -6,6 +6,7 @@ import random
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager
+from functools import partial
 from typing import LiteralString
 
 import psycopg
@@ -89,18 +90,13 @@ class LongPolls:
                 self._poll_soon(self._sources)
                 due_s = now_s + POLL_S * random.uniform(0.5, 1)  # noqa: S311 - jitter between processes
             self._poll_requested.clear()
-            await self._poll()
+            topics, self._to_poll = self._to_poll, set()
+            if sources := [self._sources[topic] for topic in topics if topic in self._sources]:
+                with logging_errors("stream_poll_failed"):
+                    found = await self._database.transact(partial(read_positions, sources=sources), tenant=None)
+                    for topic, position in found.items():
+                        self.waiters.wake(topic, position)
             await asyncio.sleep(MIN_POLL_S)
-
-    async def _poll(self) -> None:
-        topics, self._to_poll = self._to_poll, set()
-        sources = [self._sources[topic] for topic in topics if topic in self._sources]
-        if not sources:
-            return
-        with logging_errors("stream_poll_failed"):
-            found = await self._database.transact(lambda connection: read_positions(connection, sources), tenant=None)
-            for topic, position in found.items():
-                self.waiters.wake(topic, position)
 
     def on_commit(self, group: Group) -> None:
         """Announce new positions: to local readers now, to other processes with the next notification."""

@@ -39,7 +39,7 @@ from postseal.feed.pusher import WEBHOOKS_OVERDUE, Pusher
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
 from postseal.limits import contending
-from postseal.logs import LOG_EVERY_S, cause_of, logging_errors
+from postseal.logs import LOG_EVERY_S, logging_errors
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
 from postseal.registry.signing_keys import PemFolder, SigningKeys
@@ -271,18 +271,14 @@ class Sampler:
             if now_s - self._read_at_s < BACKLOG_EVERY_S:
                 return
             self._read_at_s = now_s
-            try:
+            with logging_errors("backlog_not_read"):
                 async with asyncio.timeout(BACKLOG_DEADLINE_S):
-                    backlog = await self.pools[Pool.INGEST].transact(read_backlog, tenant=None, kind=OPTIONAL)
-                    outbound = await self.pools[Pool.DELIVERY].transact(
-                        read_outbound_backlog, tenant=None, kind=OPTIONAL
-                    )
-            except (Unavailable, TimeoutError, psycopg.Error) as error:
-                _log.warning("backlog_not_read", **cause_of(error))
-                return
-        self.metrics.backlog_read_at.set(time.time())
-        for name, value in (backlog | outbound).items():
-            self.metrics.backlog[name].set(value)
+                    gauges = await self.pools[Pool.INGEST].transact(read_backlog, tenant=None, kind=OPTIONAL)
+                    delivery = self.pools[Pool.DELIVERY]
+                    gauges |= await delivery.transact(read_outbound_backlog, tenant=None, kind=OPTIONAL)
+                self.metrics.backlog_read_at.set(time.time())
+                for name, value in gauges.items():
+                    self.metrics.backlog[name].set(value)
 
     def _sample_ingest(self) -> None:
         metrics = self.metrics

@@ -251,7 +251,7 @@ async def test_a_close_without_a_response_is_not_described_as_invalid_http():
 async def test_invalid_response_fails_and_closes_the_connection(script: Script):
     async with receiving(script) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url)) == AttemptResult(Code.ANSWER_INVALID)
-        assert not sender._pool.open
+        assert not sender.pool.open
 
 
 async def test_interim_responses_are_skipped_and_heads_are_bounded():
@@ -287,7 +287,7 @@ async def test_a_response_of_many_tiny_parts_is_not_parsed_to_its_end():
     chunks = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + b"1\r\na\r\n" * 300 + b"0\r\n\r\n"
     async with receiving(chunks) as receiver, local_sender() as sender:
         assert (await sender.send(to(receiver.url))).delivered
-        assert not sender._pool._idle
+        assert not sender.pool._idle
 
 
 @pytest.mark.parametrize(

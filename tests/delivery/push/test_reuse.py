@@ -47,7 +47,7 @@ async def test_connection_is_reused_only_after_a_short_body(size: int, expected:
     async with receiving(script) as receiver, local_sender() as sender:
         for _ in range(2):
             assert await sender.send(to(receiver.url)) == DELIVERED
-            await until_async(lambda: not sender._pool._draining)
+            await until_async(lambda: not sender.pool._draining)
     assert receiver.connections == expected
 
 
@@ -68,7 +68,7 @@ async def test_connection_is_reused_only_after_a_short_body(size: int, expected:
 async def test_irregular_response_counts_but_its_connection_is_not_reused(script: bytes):
     async with receiving(script) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url)) == DELIVERED
-        assert not sender._pool.open
+        assert not sender.pool.open
 
 
 async def test_a_timeout_resets_the_connection():
@@ -130,7 +130,7 @@ async def test_a_refusal_on_an_idle_connection_answers_no_request():
     script = delayed(NO_CONTENT, idle := asyncio.Event(), response(429))
     async with receiving(script) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url)) == DELIVERED
-        [connection] = sender._pool.open
+        [connection] = sender.pool.open
         assert isinstance(connection, connections.Connection)
         idle.set()
         await until_async(connection.transport.is_closing)
@@ -150,7 +150,7 @@ async def test_limit_closes_the_connection(limit: str, monkeypatch: pytest.Monke
     async with receiving(HEAD_ONLY if "DRAIN" in limit else NO_CONTENT) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url)) == DELIVERED
         await until_async(lambda: receiver.closed == 1)
-        assert not any((sender._pool.open, sender._pool._idle, sender._pool._draining))
+        assert not any((sender.pool.open, sender.pool._idle, sender.pool._draining))
 
 
 @pytest.mark.parametrize("script", [NO_CONTENT, HEAD_ONLY])
@@ -163,14 +163,14 @@ async def test_closing_the_sender_closes_its_connections(script: Script):
 async def test_connection_with_an_unread_request_is_not_reused():
     async with receiving(response(429), parse=False) as receiver, local_sender() as sender:
         assert (await sender.send(to(receiver.url, body=bytes(32 << 20)))).code is Code.RATE_LIMITED
-        assert not sender._pool.open
+        assert not sender.pool.open
 
 
 async def test_new_connections_evict_the_oldest_idle_ones():
     async with receiving(NO_CONTENT) as receiver, local_sender(connections=3) as sender:
         for name in "abcdece":
             assert await sender.send(to(f"http://{name}.example:{receiver.port}/")) == DELIVERED
-            assert len(sender._pool.open) <= 3
+            assert len(sender.pool.open) <= 3
     assert receiver.connections == 5
 
 
@@ -179,7 +179,7 @@ async def test_a_pool_of_size_zero_keeps_only_the_latest_unfinished_response(scr
     async with receiving(script) as receiver, local_sender(connections=0) as sender:
         for name in "abc":
             assert await sender.send(to(f"http://{name}.example:{receiver.port}/")) == DELIVERED
-            assert len(sender._pool.open) <= kept
+            assert len(sender.pool.open) <= kept
 
 
 async def test_slowest_body_is_abandoned_first(monkeypatch: pytest.MonkeyPatch):
@@ -188,7 +188,7 @@ async def test_slowest_body_is_abandoned_first(monkeypatch: pytest.MonkeyPatch):
     async with receiving(HEAD_ONLY, HEAD_ONLY, healthy) as receiver, local_sender() as sender:
         assert [await sender.send(to(receiver.url)) for _ in range(3)] == [DELIVERED] * 3
         finish.set()
-        await until_async(lambda: bool(sender._pool._idle))
+        await until_async(lambda: bool(sender.pool._idle))
         assert await sender.send(to(receiver.url)) == DELIVERED
     assert receiver.connections == 3
 
@@ -209,7 +209,7 @@ async def test_cancellation_closes_the_connection(scheme: str):
         await until_async(lambda: bool(receiver.requests))
         task.cancel()
         await until_async(lambda: receiver.closed == 1 and asyncio.all_tasks() <= tasks)
-        assert (task.cancelled(), sender._pool.open) == (True, set())
+        assert (task.cancelled(), sender.pool.open) == (True, set())
 
 
 @pytest.mark.parametrize("timeout", ["timeout_s", "connect_timeout_s"])

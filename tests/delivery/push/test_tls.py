@@ -181,7 +181,7 @@ async def test_tls_limits_allow_large_certificates_and_reuse(authority: Authorit
     ):
         for _ in range(20):
             assert await sender.send(to(f"https://a.example:{receiver.port}/")) == DELIVERED
-            await until_async(lambda: not sender._pool._draining)
+            await until_async(lambda: not sender.pool._draining)
     assert receiver.connections == 1
 
 
@@ -292,7 +292,7 @@ async def test_early_response_that_waits_for_its_turn_outlasts_a_failed_write(au
         request, share = to(f"{scheme}://a.example:{receiver.port}/", body=bytes(16 << 20)), limits.share_of("acme")
         result = asyncio.create_task(sender.send(request))
         await until_async(lambda: writers and not share._read_s)
-        [connection], share._read_s = sender._pool.open, math.inf
+        [connection], share._read_s = sender.pool.open, math.inf
         writers[0].write(response(429, "Retry-After: 60"))
         await until_async(lambda: share._reads)
         writers[0].transport.abort()
@@ -300,7 +300,7 @@ async def test_early_response_that_waits_for_its_turn_outlasts_a_failed_write(au
         await asyncio.sleep(0)  # The transport reports the loss in the next pass.
         share._begin_slice()
         assert (await result).retry_after_s == 60
-        await until_async(lambda: not sender._pool.open)
+        await until_async(lambda: not sender.pool.open)
 
 
 @pytest.mark.parametrize("anyio_backend", LOOPS)
@@ -333,7 +333,7 @@ async def test_status_counts_although_the_body_has_too_many_records(authority: A
         local_sender(ca_file=authority.file) as sender,
     ):
         assert await sender.send(to(f"https://a.example:{receiver.port}/")) == DELIVERED
-        assert not sender._pool._idle
+        assert not sender.pool._idle
 
 
 @dataclass
@@ -401,7 +401,7 @@ async def test_abandoned_handshakes_hold_only_their_tenants_threads(
         assert await abandoned == [AttemptResult(Code.CONNECT_TIMEOUT)] * 2
         url = f"https://a.example:{receiver.port}/"
         waiting = asyncio.create_task(sender.send(to(url)))
-        await until_async(lambda: f"acme a.example:{receiver.port}" in sender._pool._threads._semaphores)
+        await until_async(lambda: f"acme a.example:{receiver.port}" in sender.pool._threads._semaphores)
         assert await sender.send(to(url, tenant="other")) == DELIVERED
         clock.advance(wait_s)
         if code is None:
@@ -436,12 +436,12 @@ async def test_a_receiver_that_gives_up_while_we_are_busy_costs_no_attempt(
     async with receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver, local_sender() as sender:
 
         async def hang_up(*_: object) -> Exception:
-            for connection in sender._pool.open:
+            for connection in sender.pool.open:
                 connection.transport.abort()
             await asyncio.sleep(0.01)
             return ssl.SSLWantReadError()
 
-        monkeypatch.setattr(sender._pool._threads, "run", hang_up)
+        monkeypatch.setattr(sender.pool._threads, "run", hang_up)
         result = await sender.send(to(f"https://a.example:{receiver.port}/"))
     assert (result.code, result.ours) == (Code.SENDER_FAILED, True)
 

@@ -149,23 +149,18 @@ class HttpSender:
     ) -> None:
         self._allow_http, self._proxy_resolves = allow_http, proxy_resolves
         self._timeout_s, self._now = timeout_s, now
-        self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
+        self.pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
         self._log_throttle = Throttle(every_s=600)
         self._receiver_order, self._proxy_order = AddressOrder(), AddressOrder()
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
-
-    @property
-    def pool(self) -> Pool:
-        """The open connections."""
-        return self._pool
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self._resolver.close()
-        self._pool.close()
+        self.pool.close()
 
     async def send(self, request: PushRequest) -> AttemptResult:
         """Make one attempt, as `Sender` specifies. Any 2xx status is success."""
@@ -218,9 +213,9 @@ class HttpSender:
                 return await self._exchange(attempt, limit)
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             self._record(attempt, None)
-            if await self._pool.is_proxy_silent(error, attempt.peers.proxy):
+            if await self.pool.is_proxy_silent(error, attempt.peers.proxy):
                 return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=connections.PROXY_SILENT)
-            if isinstance(error, socket.gaierror) and self._pool.proxy:
+            if isinstance(error, socket.gaierror) and self.pool.proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
                 return AttemptResult(Code.DNS_FAILED, ours=True, advice=advice)
             # In TLS 1.3, a receiver that requires a client certificate says so only after the handshake.
@@ -232,7 +227,7 @@ class HttpSender:
     async def _list_origins(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[Origin]:
         """List the origins to try. A proxy gets one address at a time."""
         origin = attempt.origin
-        if not self._pool.proxy or (self._proxy_resolves and not addresses.is_address(origin.host)):
+        if not self.pool.proxy or (self._proxy_resolves and not addresses.is_address(origin.host)):
             return [origin]
         return [origin._replace(address=address) for address in await self._resolve(attempt, limit)]
 
@@ -242,7 +237,7 @@ class HttpSender:
         while peers.unreachable:  # Later requests on the same connection must not count these again.
             address = peers.unreachable.pop()
             if address != (peers.proxy or peers.receiver):
-                (self._proxy_order if self._pool.proxy else self._receiver_order).record(origin, address, None)
+                (self._proxy_order if self.pool.proxy else self._receiver_order).record(origin, address, None)
         self._receiver_order.record(origin, peers.receiver, status)
         self._proxy_order.record(origin, peers.proxy, status)
 
@@ -256,10 +251,10 @@ class HttpSender:
         return self._receiver_order.sort(attempt.origin, vetted, attempt.request.attempt)
 
     async def _exchange(self, attempt: _Attempt, limit: asyncio.Timeout) -> AttemptResult:
-        origin, proxy = attempt.origin, self._pool.proxy
+        origin, proxy = attempt.origin, self.pool.proxy
         # An idle connection can lead to any address of the host, but a test must try them in turn.
         needs_new = attempt.request.is_test and not proxy and len(await self._resolve(attempt, limit)) > 1
-        if not needs_new and (connection := self._pool.take_idle(origin)):
+        if not needs_new and (connection := self.pool.take_idle(origin)):
             with suppress(NoResponse):  # Closing an idle connection is not a failure. Retry once on a new one.
                 return await self._post(connection, attempt)
         attempt.is_connected, attempt.peers = False, Peers(origin.address)
@@ -269,9 +264,9 @@ class HttpSender:
                 proxies = self._proxy_order.sort(
                     origin, await connections.resolve_proxy(proxy), attempt.request.attempt
                 )
-            connection = await self._pool.connect_by_proxy(origin, proxies, caller, attempt.peers)
+            connection = await self.pool.connect_by_proxy(origin, proxies, caller, attempt.peers)
         else:
-            connection = await self._pool.connect(origin, await self._resolve(attempt, limit), caller, attempt.peers)
+            connection = await self.pool.connect(origin, await self._resolve(attempt, limit), caller, attempt.peers)
         return await self._post(connection, attempt)
 
     async def _post(self, connection: connections.Connection, attempt: _Attempt) -> AttemptResult:
@@ -283,10 +278,10 @@ class HttpSender:
         if traceparent := tracing.current_traceparent():
             fields["traceparent"] = traceparent
         headers = _HEADERS + "".join([f"{name}: {value}\r\n" for name, value in fields.items()])
-        is_relayed = self._pool.proxy is not None and not connection.origin.tls
+        is_relayed = self.pool.proxy is not None and not connection.origin.tls
         if is_relayed:
             path = f"http://{connection.origin.authority()}{path}"
-            headers += self._pool.proxy_header
+            headers += self.pool.proxy_header
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
         response = await connection.request(head.encode() + request.body)
         if is_relayed:
