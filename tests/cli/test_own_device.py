@@ -30,7 +30,7 @@ from postseal.database.access import Access
 from postseal.device import Event, Status, Unreachable, client
 from postseal.device.home import Home
 from postseal.device.repair import NO_CHECKSUM
-from postseal.device.results import Result, Results, write_waiting
+from postseal.device.results import Result, write_waiting
 from postseal.device.sender import SyncReport
 from postseal.errors import RETRIES, OutboxFull
 from until import until
@@ -134,7 +134,7 @@ def test_receive_fails_if_a_result_waits_in_a_blocked_project(
 def test_receive_fails_if_a_result_waits_outside_the_outbox(
     device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.results.Results._insert", Mock(side_effect=OutboxFull("the disk is full")))
+    monkeypatch.setattr("postseal.device.results._insert", Mock(side_effect=OutboxFull("the disk is full")))
     decide()
     ran = device("receive", "--exec", "true")
     assert (ran.code, ran.err.count("results of commands wait outside the outbox: the disk is full")) == (1, 1)
@@ -235,7 +235,7 @@ def test_sync_fails_while_a_result_waits_outside_the_outbox(device: Machine, mon
     tenant = client.Device.inspect(device.home).identity.tenant
     assert write_waiting(Home(device.home), [Result(1, bytes(32), bytes(32), event, tenant)])
     with monkeypatch.context() as full:
-        full.setattr(Results, "_insert", Mock(side_effect=OutboxFull("the disk is full", code="disk_full")))
+        full.setattr("postseal.device.results._insert", Mock(side_effect=OutboxFull("the disk is full", code="disk_full")))
         ran = device("sync")
     assert (ran.code, "wait outside the outbox, and were not sent" in ran.err) == (1, True)
     assert device("sync").code == 0

@@ -137,7 +137,7 @@ def test_a_waiting_result_does_not_reach_another_tenant(
     results = Results(Home(home), device.outbox, lambda: None)
     results.resume(device._workers.session._read_own())
     with monkeypatch.context() as patched:
-        patched.setattr(device.outbox, "adding_result", refuse)
+        patched.setattr(device.outbox, "write_result", refuse)
         results.store(Result(1, b"", b"", Event("acme.result", {"status": "succeeded"}, project=PROJECT)))
     outdated = (home / "results").read_bytes()
     (home / "results").unlink()

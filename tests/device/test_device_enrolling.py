@@ -557,7 +557,7 @@ def test_a_project_that_the_device_left_keeps_the_result_of_a_running_command(
     device = opened(home)
     with monkeypatch.context() as patched:
         if waits_in_file:
-            patched.setattr(device.outbox, "adding_result", Mock(side_effect=HomeUnusable("the disk is read-only")))
+            patched.setattr(device.outbox, "write_result", Mock(side_effect=HomeUnusable("the disk is read-only")))
         device.receive(leave)
     device.receive(runs.append)
     plane.enrol(home, "sensor", "apollo", "gemini", adds_key=True)

@@ -193,8 +193,8 @@ def change_outbox(device: Device, rng: Random) -> None:
         case "result":
             insert = "INSERT INTO received (project, sequence, event_identity, fingerprint) VALUES (?1, 1, ?2, ?2)"
             result = Event(event.kind, event.data, project=stream.project)
-            with outbox.adding_result(result, result) as database:
-                database.executemany(insert, [(stream.project, rng.randbytes(300)) for _ in range(4)])
+            rows = [(stream.project, rng.randbytes(300)) for _ in range(4)]
+            outbox.write_result(result, lambda w: (w.add_result(result), w.database.executemany(insert, rows)))
         case "prune":
             store.write("DELETE FROM events WHERE state = 'acknowledged'", durable=False)
         case "shrink":

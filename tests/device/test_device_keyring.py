@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,15 +11,16 @@ import pytest
 from keyring.backends.fail import Keyring as NoKeyring
 from keyring.backends.null import Keyring as ForgetfulKeyring
 from keyrings.alt.file import PlaintextKeyring
-from plane import Plane, require_once, run_program, send
+from plane import BOOT_ID, Opened, Plane, require_once, run_program, send
 
 from postseal.cli import own_device
-from postseal.device import Device, HomeUnusable, enrolment
+from postseal.device import Device, Event, HomeUnusable, enrolment
 from postseal.device.home import FileLock, Home
 from postseal.device.identity import KEYRING_SERVICE
 from postseal.device.repair import list_losses
+from postseal.device.results import Result
 from postseal.device.store import Store
-from postseal.errors import KeyUnusable
+from postseal.errors import KeyUnusable, Reason, Refused
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from until import until
 
@@ -35,12 +36,12 @@ def ring(tmp_path: Path) -> Iterator[PlaintextKeyring]:
 
 
 @pytest.fixture
-def kept_home(plane: Plane, ring: PlaintextKeyring, tmp_path: Path) -> Path:
+def kept_home(plane: Plane, ring: PlaintextKeyring, projects: tuple[str, ...], tmp_path: Path) -> Path:
     """The home of `sensor`, whose keys are in the keyring."""
     home = Home(tmp_path / "home")
     home.create()
     home.keyring.touch()
-    plane.enrol(home.root, "sensor")
+    plane.enrol(home.root, "sensor", *projects)
     return home.root
 
 
@@ -221,6 +222,59 @@ def test_a_send_that_waits_for_the_keyring_says_so_and_holds_no_lock(
     with Device(kept_home) as device:
         send(device, 1, idempotency_key=key)
     assert was_locked == [False]
+
+
+def refuse(device: Device, number: int, reason: Reason) -> None:
+    device.outbox.settle([(event, Refused(reason, "")) for event in device.outbox.load([number])], 0)
+
+
+@pytest.mark.parametrize("projects", [("apollo", "zeus")])
+@pytest.mark.parametrize("action", ["send", "sign again", "reject", "retry", "retry all", "fill", "result", "rename"])
+def test_no_change_asks_the_keyring_under_the_write_lock(
+    plane: Plane, kept_home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, action: str
+):
+    with Device(kept_home) as device:
+        for number in (1, 2, 3):
+            send(device, number, project="apollo", idempotency_key=f"key-{number}")
+        refuse(device, 2, Reason.PAYLOAD_INVALID)
+        device._store.write("DELETE FROM events WHERE id = 3")
+        device.rotate_key()  # Some changes now need two keys.
+    was_locked, get_password, device = set[bool](), keyring.get_password, opened(kept_home)
+
+    def record_lock(service: str, keyid: str) -> str | None:
+        was_locked.add(FileLock(kept_home / "writing").is_held())
+        return get_password(service, keyid)
+
+    def rename() -> None:
+        code = plane.invite("new", "apollo")
+        enrolment.enrol(Home(kept_home), url=plane.url, tenant=plane.tenant, device="new", code=code, skip_sync=True)
+
+    result = Event("command-result", {"command": BOOT_ID, "status": "succeeded"}, f"result:{'0' * 64}", "apollo")
+    actions: dict[str, tuple[Callable[[], object], list[int]]] = {
+        "send": (lambda: send(device, 1, project="zeus", idempotency_key="key-1"), [1, 2, 1]),
+        "sign again": (lambda: refuse(device, 1, Reason.KEY_RETIRED), [1, 2]),
+        "reject": (lambda: refuse(device, 1, Reason.PAYLOAD_INVALID), [2, 1]),
+        "retry": (lambda: device.outbox.retry(2), [1, 4, 2]),
+        "retry all": (lambda: device.outbox.retry_rejected("apollo"), [1, 4, 2]),
+        "fill": (lambda: device.outbox.fill_gaps("apollo", [(1, 3)]), [1, 2, 3]),
+        "result": (lambda: device._results.store(Result(1, bytes(32), bytes(32), result)), [1, 2, 4]),
+        "rename": (rename, [1]),
+    }
+    change, sequences = actions[action]
+    monkeypatch.setattr(keyring, "get_password", record_lock)
+    change()
+    assert [entry.sequence for entry in device.outbox.entries("pending")] == sequences
+    assert was_locked == {False}
+
+
+def test_an_event_is_signed_again_although_the_keyring_has_lost_its_key(kept_home: Path, ring: PlaintextKeyring):
+    with Device(kept_home) as device:
+        send(device, 1)
+        old, new = device.status().identity.keyid, device.rotate_key()
+    ring.delete_password(KEYRING_SERVICE, old)
+    with Device(kept_home) as device:
+        refuse(device, 1, Reason.KEY_RETIRED)
+        assert device.outbox.load([1])[0].keyid == new
 
 
 def test_a_repeated_send_needs_no_keyring(kept_home: Path):

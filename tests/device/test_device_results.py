@@ -22,7 +22,7 @@ def test_a_result_survives_an_unexpected_error(
     plane: Plane, home: Path, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ):
     plane.deliver("sensor")
-    monkeypatch.setattr(device.outbox, "adding_result", Mock(side_effect=error))
+    monkeypatch.setattr(device.outbox, "write_result", Mock(side_effect=error))
     with suppress(error):
         device.receive(lambda _command: {"run": 1})
     plane.make_due()

@@ -279,14 +279,14 @@ def test_no_flipped_bit_hides_a_waiting_result(home: Path, device: Device, comma
 def test_a_waiting_result_survives_a_power_cut_while_others_come_and_go(
     home: Path, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch, is_first_stored: bool
 ):
-    insert = device._results._insert
-    monkeypatch.setattr(device._results, "_insert", full)
+    insert = results._insert
+    monkeypatch.setattr(results, "_insert", full)
     for number in (1, 22):
         send(commands, number)
     device.receive(echo)
     [first, second], before = device._results.waiting(), (home / "results").read_bytes()
     if is_first_stored:
-        monkeypatch.setattr(device._results, "_insert", lambda each: insert(each) if each == first else full())
+        monkeypatch.setattr(results, "_insert", lambda each, writer: insert(each, writer) if each == first else full())
     send(commands, 3)
     device.receive(echo)
     assert len(device._results.waiting()) == 3 - is_first_stored

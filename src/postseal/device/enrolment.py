@@ -16,7 +16,7 @@ from uuid import uuid4
 import msgspec
 
 from postseal.device.database import create
-from postseal.device.events import readdress
+from postseal.device.events import EventWriter, readdress
 from postseal.device.home import Home, IdentityChanged, stamp, translate_disk_errors
 from postseal.device.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
@@ -179,6 +179,8 @@ def _enrol(
             own = [] if previous is None or is_replacement else _own_keyids(store)
             if key.keyid in attempts.values() and (len(own) > 1 or len(attempts) > 1):
                 identity = replace(identity, rotating=keys.generate().keyid)
+            signers = "SELECT keyid FROM device UNION SELECT keyid FROM events WHERE state = 'pending'"
+            key_failures = keys.load(keyid for [keyid] in store.query(signers)) if is_replacement else {}
             with _naming_needed_room(home, store) if is_renamed else nullcontext(), store.transaction() as database:
                 if not is_same_tenant:
                     _require_empty_outbox(database)
@@ -188,7 +190,7 @@ def _enrol(
                 earlier = [keyid for keyid in own if keyid != key.keyid][:EARLIER_KEYS]
                 database.execute("UPDATE device SET keyid_before = nullif(?, '')", [" ".join(earlier)])
                 if is_replacement:
-                    readdress(database, keys)
+                    readdress(EventWriter(database, keys, key_failures))
                 if (previous is None or is_replacement) and not write_waiting(home, []):
                     home.results.unlink(missing_ok=True)  # Any remaining results may belong to another service.
                 discard_snapshot(home.database)  # It is rewritten after the commit, but that can fail.

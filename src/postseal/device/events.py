@@ -14,7 +14,7 @@ import re
 import sqlite3
 import time
 from array import array
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
@@ -24,11 +24,13 @@ import msgspec
 
 from postseal.correlation import new_correlation_id
 from postseal.device.database import Damaged
-from postseal.device.identity import NO_DEVICE, KeyStore
+from postseal.device.identity import NO_DEVICE, KeyStore, SigningKey
 from postseal.errors import (
     PATTERNS,
+    DeviceError,
     EventConflict,
     EventInvalid,
+    HomeUnusable,
     NotEnrolled,
     OutboxFull,
     Reason,
@@ -117,18 +119,29 @@ class _AnyKind(Mapping[str, Kind]):
 ANY_KIND: Final[Kinds] = _AnyKind()
 
 
-class EventWriter:
-    """Changes events inside one transaction. It loads the private key only to sign: acknowledgements need none."""
+class KeyNeeded(DeviceError):
+    """Rolls back a transaction that needs a key from the keyring. A wait for the keyring would block other writers."""
 
-    def __init__(self, database: sqlite3.Connection, keys: KeyStore) -> None:
-        self._database, self._keys = database, keys
+    def __init__(self, keyid: str) -> None:
+        super().__init__("a key is not loaded from the system's keyring yet", "Try again.")
+        self.keyid = keyid
+
+
+class EventWriter:
+    """Changes events inside one transaction. It loads the private key only to sign: acknowledgements need none.
+
+    The writer raises KeyNeeded instead of asking a keyring. `key_failures` is the result of `KeyStore.load`.
+    """
+
+    def __init__(self, database: sqlite3.Connection, keys: KeyStore, key_failures: Mapping[str, HomeUnusable]) -> None:
+        self.database, self._keys, self._key_failures = database, keys, key_failures
         if (row := self.row("SELECT tenant, device, keyid FROM device")) is None:
             raise NotEnrolled(NO_DEVICE)
         self._tenant, self._device, self._keyid = row
 
     def row(self, statement: str, *values: object) -> Any:
         """Return the first row of a statement, or None."""
-        return self._database.execute(statement, values).fetchone()
+        return self.database.execute(statement, values).fetchone()
 
     def add(self, event: Event, max_pending: int, refusals: Mapping[str, OutboxFull]) -> Sent:
         """Store an event under the next sequence, unless it is a repeat. See `Device.send` for the errors.
@@ -139,7 +152,7 @@ class EventWriter:
             if not isinstance(value := getattr(event, name), str | None):
                 raise EventInvalid(f"an event's {name} must be a string, not {type(value).__name__}")
         select = "SELECT project, pending + rejected FROM streams WHERE open ORDER BY project"
-        counts: dict[str, int] = dict(self._database.execute(select).fetchall())
+        counts: dict[str, int] = dict(self.database.execute(select).fetchall())
         project = next(iter(counts)) if event.project is None and len(counts) == 1 else event.project
         if project is None or project not in counts:
             raise EventInvalid(f"specify one of this device's projects: {', '.join(counts) or 'it has none'}")
@@ -168,6 +181,23 @@ class EventWriter:
                 self._insert(project, sequence, result)
                 self._next_sequence(project)
 
+    def drop_replaced_result(self, key: str, result: Event) -> bool:
+        """Delete the result with `key` if it names the same command id. Return whether it did.
+
+        An intent that a restored service signs again keeps its id. The service then refuses the earlier result.
+        """
+        select = "SELECT id, project, sequence, state, payload FROM events WHERE project = ? AND idempotency_key = ?"
+        if (row := self.row(select, result.project, key)) is None:
+            return False
+        number, project, sequence, state, payload = row
+        data: dict[str, Any] = read_member(payload, "data") or {}
+        if data.get("command") != result.data["command"]:
+            return False
+        self.database.execute("DELETE FROM events WHERE id = ?", [number])
+        if state == "pending":
+            self.fill(project, [sequence])
+        return True
+
     def _find_duplicate(self, project: str, event: Event) -> Sent | None:
         if (key := event.idempotency_key) is None:
             return None
@@ -188,7 +218,7 @@ class EventWriter:
 
     def _next_sequence(self, project: str) -> int:
         [sequence] = self.row("SELECT next FROM streams WHERE project = ?", project)
-        self._database.execute("UPDATE streams SET next = next + 1 WHERE project = ?", [project])
+        self.database.execute("UPDATE streams SET next = next + 1 WHERE project = ?", [project])
         return sequence
 
     def _insert(self, project: str, sequence: int, event: Event, *, is_filler: bool = False) -> Sent:
@@ -210,24 +240,34 @@ class EventWriter:
         insert = """
             INSERT INTO events (project, sequence, idempotency_key, is_filler, payload, keyid, signature)
             VALUES (?, ?, ?, ?, ?, ?, ?)"""
-        self._database.execute(insert, [project, sequence, key, is_filler, *self._sign(_encode(payload))])
+        self.database.execute(insert, [project, sequence, key, is_filler, *self._sign(_encode(payload))])
         return Sent(project, sequence, event_id)
 
     def _sign(self, payload: bytes) -> tuple[bytes, str, bytes]:
-        return payload, self._keyid, self._keys.find(self._keyid).sign(payload)
+        return payload, self._keyid, self._find_key(self._keyid).sign(payload)
 
-    def fill(self, project: str, sequence: int) -> None:
-        """Store a filler under a sequence that has no event."""
-        self._insert(project, sequence, make_heartbeat(project), is_filler=True)
+    def _find_key(self, keyid: str) -> SigningKey:
+        if self._keys.may_wait(keyid):
+            raise self._key_failures.get(keyid) or KeyNeeded(keyid)
+        return self._keys.find(keyid)
+
+    def fill(self, project: str, sequences: Iterable[int]) -> None:
+        """Store fillers under sequences that have no event."""
+        for sequence in sequences:
+            self._insert(project, sequence, make_heartbeat(project), is_filler=True)
 
     def is_damaged(self, number: int) -> bool:
         """Whether an event has the wrong tenant, project or signature. The signature check needs the event's key."""
         select = "SELECT project, payload, keyid, signature FROM events WHERE id = ?"
-        project, payload, keyid, signature = self.row(select, number)
+        if (row := self.row(select, number)) is None:
+            return False
+        project, payload, keyid, signature = row
         route = read_member(payload, "route") if isinstance(payload, bytes) else None
         if not isinstance(route, dict) or route | {"tenant": self._tenant, "project": project} != route:
             return True
-        return self._keys.is_signature_wrong(payload, keyid, signature)
+        with suppress(HomeUnusable):
+            return self._find_key(keyid).sign(payload) != signature
+        return False
 
     def settle(self, event: PendingEvent, refused: Refused | None, now_ms: int) -> RefusalAction | None:
         """Apply the service's verdict, and return the action taken. None means acknowledged."""
@@ -239,7 +279,7 @@ class EventWriter:
         finish = "UPDATE events SET state = ?, reason = ?, detail = ?, ended_ms = ? WHERE id = ?"
         ended_ms = max(now_ms, time.time_ns() // 1_000_000)  # Either clock may be wrong. Never prune too early.
         if refused is None:
-            self._database.execute(finish, ["acknowledged", None, None, ended_ms, event.number])
+            self.database.execute(finish, ["acknowledged", None, None, ended_ms, event.number])
             return None
         payload, is_filler, is_overtaken = row
         if refused.reason is Reason.BODY_TOO_LARGE and self._shorten_result(event, payload):
@@ -253,20 +293,20 @@ class EventWriter:
             action = RefusalAction.REJECT  # Damaged data must neither be signed nor block other events.
         if action is RefusalAction.SIGN_AGAIN:
             update = "UPDATE events SET payload = ?, keyid = ?, signature = ? WHERE id = ?"
-            self._database.execute(update, [*self._sign(payload), event.number])
+            self.database.execute(update, [*self._sign(payload), event.number])
         elif action is RefusalAction.RENUMBER and not self._renumber_or_reject(event.number, event.project, payload):
             return RefusalAction.REJECT  # The old sequence is taken, so it needs no filler.
         elif action is RefusalAction.REJECT:
             is_unknown = refused.reason is Reason.KIND_UNKNOWN
             detail = (read_member(payload, "data") or {"kind": None}).get("kind") if is_unknown else refused.detail
-            self._database.execute(finish, ["rejected", refused.reason, detail or None, ended_ms, event.number])
+            self.database.execute(finish, ["rejected", refused.reason, detail or None, ended_ms, event.number])
         elif action is RefusalAction.ARRIVED:
-            self._database.execute(finish, ["acknowledged", None, None, ended_ms, event.number])
-            self._database.execute("UPDATE events SET sequence = -sequence WHERE id = ?", [event.number])
+            self.database.execute(finish, ["acknowledged", None, None, ended_ms, event.number])
+            self.database.execute("UPDATE events SET sequence = -sequence WHERE id = ?", [event.number])
         elif action is RefusalAction.DROP:
-            self._database.execute("DELETE FROM events WHERE id = ?", [event.number])
+            self.database.execute("DELETE FROM events WHERE id = ?", [event.number])
         if action in (RefusalAction.REJECT, RefusalAction.ARRIVED):
-            self.fill(event.project, event.sequence)
+            self.fill(event.project, [event.sequence])
         return action
 
     def _shorten_result(self, event: PendingEvent, raw: bytes) -> bool:
@@ -281,14 +321,14 @@ class EventWriter:
         payload = decode_payload(raw) | {"data": data | {"code": "value_invalid", "text": text}}
         # The original may have arrived before the limit was lowered. Reusing its sequence would then block the stream.
         self.renumber(event.number, event.project, canonical_json(payload))
-        self.fill(event.project, event.sequence)
+        self.fill(event.project, [event.sequence])
         return True
 
     def renumber_if_intact(self, number: int, project: str, raw: bytes) -> None:
         """Renumber an event, or reject it if it is damaged or becomes too large."""
         if self.is_damaged(number):
             reject = "UPDATE events SET state = 'rejected', reason = 'signature_invalid' WHERE id = ?"
-            self._database.execute(reject, [number])
+            self.database.execute(reject, [number])
         else:
             self._renumber_or_reject(number, project, raw)
 
@@ -298,7 +338,7 @@ class EventWriter:
             self.renumber(number, project, raw)
         except EventInvalid as error:
             reject = "UPDATE events SET state = 'rejected', reason = 'payload_invalid', detail = ? WHERE id = ?"
-            self._database.execute(reject, [error.problem, number])
+            self.database.execute(reject, [error.problem, number])
             return False
         return True
 
@@ -311,13 +351,13 @@ class EventWriter:
             UPDATE events SET state = 'pending', reason = NULL, detail = NULL, ended_ms = NULL, losses = NULL,
                 sequence = ?, payload = ?, keyid = ?, signature = ?
             WHERE id = ?"""
-        self._database.execute(update, [sequence, *self._sign(_encode(payload)), number])
+        self.database.execute(update, [sequence, *self._sign(_encode(payload)), number])
         return Sent(project, self._next_sequence(project), payload["eventId"])
 
 
-def readdress(database: sqlite3.Connection, keys: KeyStore) -> None:
+def readdress(writer: EventWriter) -> None:
     """Move pending events, in order, to the streams of a newly enrolled device. Drop the old streams' history."""
-    writer = EventWriter(database, keys)
+    database = writer.database
     # Each statement changes one row, because SQLite keeps a statement's journal in memory.
     numbers = array("q", (number for [number] in database.execute("SELECT id FROM events")))
     delete = "DELETE FROM events WHERE id = ? AND (state = 'acknowledged' OR (state = 'pending' AND is_filler))"

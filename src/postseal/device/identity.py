@@ -8,7 +8,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, fields
 from http import HTTPStatus
@@ -159,10 +159,19 @@ class KeyStore:
             raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
         return self._cache.setdefault(keyid, key)
 
-    @property
-    def may_wait(self) -> bool:
-        """Whether the next `find` is the first to ask a keyring, which may wait for a password."""
-        return bool(self._keyring and not self._cache)
+    def may_wait(self, keyid: str) -> bool:
+        """Whether `find` would ask a keyring, which may wait for a password."""
+        return bool(self._keyring) and keyid not in self._cache
+
+    def load(self, keyids: Iterable[str]) -> dict[str, HomeUnusable]:
+        """Fetch keys from the keyring before a transaction. Return the failures, by key id."""
+        failures = dict[str, HomeUnusable]()
+        for keyid in filter(self.may_wait, keyids):
+            try:
+                self.find(keyid)
+            except HomeUnusable as error:
+                failures[keyid] = error
+        return failures
 
     def is_signature_wrong(self, payload: bytes, keyid: str, signature: bytes) -> bool:
         """Whether the key gives the payload another signature. False if the key is unusable."""

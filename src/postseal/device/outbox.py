@@ -8,22 +8,21 @@ import math
 import sqlite3
 import sys
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 
 from postseal.device.database import Damaged
-from postseal.device.events import Event, EventWriter, PendingEvent, Sent, read_member
-from postseal.device.home import interruptible
-from postseal.device.identity import KeyStore, read_identity
-from postseal.device.logs import log
+from postseal.device.events import Event, EventWriter, KeyNeeded, PendingEvent, Sent, read_member
+from postseal.device.identity import KeyStore
 from postseal.device.repair import PAGE
 from postseal.device.store import COPY_RATIO, RESERVE_BYTES, Store, retry_repaired
-from postseal.errors import DeviceError, EventInvalid, OutboxFull, Refused
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction
 from postseal.sensitive import hides_locals
 from postseal.wire.envelope import KEYID, MAX_INTEGER, MAX_PAYLOAD_BYTES, wrap
@@ -129,6 +128,18 @@ class Outbox:
     def __init__(self, store: Store, keys: KeyStore, *, max_pending: int = MAX_PENDING) -> None:
         self._store, self._keys, self.max_pending = store, keys, max_pending
 
+    def _run(
+        self, begin: Callable[[], AbstractContextManager[sqlite3.Connection]], work: Callable[[EventWriter], T]
+    ) -> T:
+        """Run `work` in a transaction. For each key that it needs from a keyring, roll back, wait, and start again."""
+        key_failures = dict[str, HomeUnusable]()
+        while True:
+            try:
+                with begin() as database:
+                    return work(EventWriter(database, self._keys, key_failures))
+            except KeyNeeded as needed:
+                key_failures |= self._keys.load([needed.keyid])
+
     @retry_repaired
     def streams(self, *, with_retained: bool = False) -> list[Stream]:
         """Return the streams, ordered by project.
@@ -167,14 +178,16 @@ class Outbox:
     @hides_locals
     def retry(self, number: int) -> Sent:
         """Queue a rejected event under the next sequence. Raises DeviceError if it is not rejected, or damaged."""
-        with self._store.transaction() as database:
-            writer = EventWriter(database, self._keys)
+
+        def renumber(writer: EventWriter) -> Sent:
             row = writer.row("SELECT project, payload FROM events WHERE id = ? AND state = 'rejected'", number)
             if row is None:
                 raise DeviceError(f"there is no rejected event {number}", "See `postseal device outbox list`.")
             if writer.is_damaged(number):
                 raise DeviceError(f"event {number} was damaged on the disk", "Drop it, and send its data again.")
             return writer.renumber(number, *row)
+
+        return self._run(self._store.transaction, renumber)
 
     @retry_repaired
     def drop(self, number: int) -> None:
@@ -216,8 +229,6 @@ class Outbox:
     @retry_repaired
     def add(self, events: Sequence[Event]) -> list[Sent]:
         """Store all events durably, or none. See `Device.send` for the errors."""
-        if self._keys.may_wait and not all(map(self._is_repeat, events)):  # Wait before the write lock is taken.
-            self._keys.find(read_identity(self._store).keyid)
         pages, refusals, sent = sum(map(_estimate_pages, events)), dict[str, OutboxFull](), list[Sent]()
         try:
             # `pages` is a high estimate. If that many do not fit, `growing` checks the events' real size.
@@ -225,20 +236,13 @@ class Outbox:
             for stream in self._list_competing(pages * PAGE):
                 if own := [event for event in events if event.project == stream.project]:
                     refusals |= self._claim_share(stream, sum(_estimate_bytes(event) + ROW_BYTES for event in own))
-            with self._store.growing(keeps_room_for_copy=not has_room, ignores_shutdown=True) as database:
-                writer = EventWriter(database, self._keys)
-                sent = [writer.add(event, self.max_pending, refusals) for event in events]
+            begin = partial(self._store.growing, keeps_room_for_copy=not has_room, ignores_shutdown=True)
+            self._run(begin, lambda writer: sent.extend([writer.add(e, self.max_pending, refusals) for e in events]))
         except OutboxFull as error:
             if sent or error.code == "disk_full":  # `sent` is set if `growing` raised, and not a project's limit.
                 raise self._name_rejected(error) from None
             raise
         return sent
-
-    def _is_repeat(self, event: Event) -> bool:
-        """Whether a project has the event's idempotency key. A repeat needs no private key."""
-        select = "SELECT 1 FROM streams CROSS JOIN events USING (project) WHERE idempotency_key = ?"
-        key = event.idempotency_key
-        return isinstance(key, str) and key.isascii() and bool(self._store.query(select, key))
 
     def _list_competing(self, new_bytes: int = 0) -> list[Stream]:
         """Return the open streams if there are several, and the outbox is nearly full."""
@@ -301,39 +305,11 @@ class Outbox:
                 return OutboxFull(error.problem, f"{advice} {error.advice}".rstrip(), code=error.code)
         return error
 
-    @interruptible
-    def adding_result(self, result: Event, substitute: Event) -> Generator[sqlite3.Connection]:
-        """Store a command's result in one transaction with the block. `max_pending` does not apply.
-
-        `substitute` replaces an invalid result. The block runs even if both are invalid, because the command has run.
-        """
+    @retry_repaired
+    def write_result(self, result: Event, write: Callable[[EventWriter], object]) -> None:
+        """Make room for a command's result, and run `write` in a transaction that may use most of the reserve."""
         self._make_room(_estimate_pages(result))
-        with self._store.growing(RESERVE_BYTES // 8) as database:
-            for event in (result, substitute):
-                try:
-                    EventWriter(database, self._keys).add_result(event)
-                    break
-                except EventInvalid as error:
-                    log.warning("a result of command %s is dropped: %s", event.data["command"], error)
-            yield database
-
-    def drop_replaced_result(self, database: sqlite3.Connection, key: str, result: Event) -> bool:
-        """Inside `adding_result`, delete the result with `key` if it names the same command id. Return whether it did.
-
-        An intent that a restored service signs again keeps its id. The service then refuses the earlier result.
-        """
-        writer = EventWriter(database, self._keys)
-        select = "SELECT id, project, sequence, state, payload FROM events WHERE project = ? AND idempotency_key = ?"
-        if (row := writer.row(select, result.project, key)) is None:
-            return False
-        number, project, sequence, state, payload = row
-        data: dict[str, Any] = read_member(payload, "data") or {}
-        if data.get("command") != result.data["command"]:
-            return False
-        database.execute(_DELETE, {"id": number})
-        if state == "pending":
-            writer.fill(project, sequence)
-        return True
+        self._run(partial(self._store.growing, RESERVE_BYTES // 8), write)
 
     def _make_room(self, count: int, *, only_in: str | None = None, ignores_shutdown: bool = False) -> bool:
         """Free `count` pages by deleting acknowledged events, if growing would leave no room for a repair.
@@ -404,17 +380,18 @@ class Outbox:
         return self._retry_selected(select, project, number)
 
     def _retry_selected(self, select: str, *values: object) -> int:
+        def retry_step(writer: EventWriter) -> list[Any]:
+            with closing(writer.database.execute(select, [*values, after])) as cursor:
+                # `len` would raise for a payload whose type is damaged.
+                rows = _take_step(cursor, lambda row: sys.getsizeof(row[2]) + PAGE)
+            for number, project, payload in rows:
+                writer.renumber_if_intact(number, project, payload)
+            return rows
+
         after = count = 0
-        while True:
-            with self._store.transaction() as database:
-                writer = EventWriter(database, self._keys)
-                with closing(database.execute(select, [*values, after])) as cursor:
-                    # `len` would raise for a payload whose type is damaged.
-                    if not (rows := _take_step(cursor, lambda row: sys.getsizeof(row[2]) + PAGE)):
-                        return count
-                for number, project, payload in rows:
-                    writer.renumber_if_intact(number, project, payload)
+        while rows := self._run(self._store.transaction, retry_step):
             after, count = rows[-1][0], count + len(rows)
+        return count
 
     def pending_sizes(self, project: str, limit: int, after: int = 0) -> dict[int, int]:
         """Return the envelope sizes of the first pending events above sequence `after`, by event number.
@@ -466,9 +443,7 @@ class Outbox:
 
     def is_damaged(self, number: int) -> bool:
         """Whether an event was damaged on the disk. False if it has been deleted."""
-        with self._store.reading() as database:
-            writer = EventWriter(database, self._keys)
-            return bool(writer.row("SELECT 1 FROM events WHERE id = ?", number)) and writer.is_damaged(number)
+        return self._run(self._store.reading, lambda writer: writer.is_damaged(number))
 
     def settle(
         self, verdicts: Sequence[tuple[PendingEvent, Refused | None]], now_ms: int
@@ -478,9 +453,8 @@ class Outbox:
         while step := _take_step(verdicts[len(actions) :], lambda verdict: len(verdict[0].envelope)):
             self._make_room(0)
             # If a power cut undoes an acknowledgement, the service repeats it. A newly signed envelope must be durable.
-            with self._store.transaction(durable=any(refused is not None for _, refused in step)) as database:
-                writer = EventWriter(database, self._keys)
-                actions += [writer.settle(event, refused, now_ms) for event, refused in step]
+            begin = partial(self._store.transaction, durable=any(refused is not None for _, refused in step))
+            actions += self._run(begin, lambda writer: [writer.settle(*verdict, now_ms) for verdict in step])
         return actions
 
     def update_cursors(self, project: str, contiguous: int, highest: int, *, unblock: bool) -> bool:
@@ -528,7 +502,7 @@ class Outbox:
 
         A full disk ends this early. Sending makes room, and the next comparison with the service finds the other gaps.
         """
-        count = 0
+        count, begin = 0, partial(self._store.growing, RESERVE_BYTES // 2)
         with suppress(OutboxFull):
             while True:
                 with self._store.reading() as database:
@@ -537,10 +511,8 @@ class Outbox:
                     break
                 for start in range(0, len(gaps), FILLER_ROWS):
                     self._make_room(FILLER_ROWS // 4, only_in=project)  # The service may need other projects' events.
-                    with self._store.growing(RESERVE_BYTES // 2) as database:
-                        writer = EventWriter(database, self._keys)
-                        for sequence in (step := gaps[start : start + FILLER_ROWS]):
-                            writer.fill(project, sequence)
+                    step = gaps[start : start + FILLER_ROWS]
+                    self._run(begin, partial(EventWriter.fill, project=project, sequences=step))
                     count += len(step)
         return count
 

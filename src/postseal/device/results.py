@@ -20,18 +20,19 @@ import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from postseal.device.commands import Command
-from postseal.device.events import Event, decode_payload
+from postseal.device.events import Event, EventWriter, decode_payload
 from postseal.device.home import MAX_BAD_BLOCKS, POSTPONE_S, Home, end_wait, measure_wait_s, read_file
 from postseal.device.identity import Identity
 from postseal.device.logs import log
 from postseal.device.outbox import Outbox
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, OutboxFull
+from postseal.errors import DeviceError, EventInvalid, HomeUnusable, OutboxFull
 from postseal.private_files import open_private, rewrite_in_place
 from postseal.wire.payload import MAX_VALUE_BYTES, RESULT_KEY_PREFIX
 
@@ -189,6 +190,29 @@ def write_waiting(home: Home, results: list[Result], projects: int = 0) -> bool:
     return False
 
 
+def _insert(result: Result, writer: EventWriter) -> None:
+    """Store the result, or `result_lost` if it is invalid. The command counts as handled even if both are invalid."""
+    for event in (result.event, result.lost_event):
+        try:
+            writer.add_result(event)
+            break
+        except EventInvalid as error:
+            log.warning("a result of command %s is dropped: %s", event.data["command"], error)
+    insert = """
+        INSERT OR IGNORE INTO received (project, sequence, event_identity, fingerprint, is_rejected)
+        VALUES (?, ?, ?, ?, ?)"""
+    row = [result.event.project, result.sequence, result.event_identity, result.fingerprint, result.is_rejected]
+    if writer.database.execute(insert, row).rowcount:
+        return
+    select = """
+        SELECT id, lower(hex(event_identity)) FROM received
+        WHERE fingerprint = ?4 AND sequence < ?2 AND event_identity <> ?3"""
+    for number, earlier in writer.database.execute(select, row[:4]).fetchall():
+        if writer.drop_replaced_result(RESULT_KEY_PREFIX + earlier, result.event):
+            update = "UPDATE received SET sequence = ?, event_identity = ? WHERE id = ?"
+            writer.database.execute(update, [result.sequence, result.event_identity, number])
+
+
 def find_stored_result(store: Store, command: Command, fingerprint: bytes) -> Mapping[str, Any] | None:
     """Return the result if the command was handled before, even under another event identity."""
     query = retry_repaired(store.query)
@@ -275,7 +299,7 @@ class Results:
         left, is_recorded = results.copy(), True
         try:
             for result in results:
-                self._insert(result)
+                self._outbox.write_result(result.event, partial(_insert, result))
                 del left[0]
                 self._on_stored()
         except Exception as error:  # noqa: BLE001 - one result must not stop the device from sending
@@ -307,23 +331,6 @@ class Results:
             self._home.conditions.report("damaged results", "result_damaged", text, advice)
         self._home.conditions.expire("damaged results", DAMAGE_SHOWN_S)
         return is_damaged
-
-    @retry_repaired
-    def _insert(self, result: Result) -> None:
-        insert = """
-            INSERT OR IGNORE INTO received (project, sequence, event_identity, fingerprint, is_rejected)
-            VALUES (?, ?, ?, ?, ?)"""
-        row = [result.event.project, result.sequence, result.event_identity, result.fingerprint, result.is_rejected]
-        with self._outbox.adding_result(result.event, result.lost_event) as database:
-            if database.execute(insert, row).rowcount:
-                return
-            select = """
-                SELECT id, lower(hex(event_identity)) FROM received
-                WHERE fingerprint = ?4 AND sequence < ?2 AND event_identity <> ?3"""
-            for number, earlier in database.execute(select, row[:4]).fetchall():
-                if self._outbox.drop_replaced_result(database, RESULT_KEY_PREFIX + earlier, result.event):
-                    update = "UPDATE received SET sequence = ?, event_identity = ? WHERE id = ?"
-                    database.execute(update, [result.sequence, result.event_identity, number])
 
     def count_slots(self) -> int:
         """Return how many commands the file can record."""
