@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from unittest.mock import Mock
@@ -222,6 +223,36 @@ def test_a_send_that_waits_for_the_keyring_says_so_and_holds_no_lock(
     with Device(kept_home) as device:
         send(device, 1, idempotency_key=key)
     assert was_locked == [False]
+
+
+@pytest.mark.parametrize("needs_repair", [False, True])
+def test_the_status_names_a_silent_keyring(kept_home: Path, monkeypatch: pytest.MonkeyPatch, needs_repair: bool):
+    with Device(kept_home) as device:
+        device.send("acme.large", {"text": "x" * 20_000})  # A repair checks the signatures of large events.
+    if needs_repair:
+        with Home(kept_home).database.open("r+b") as database:
+            database.write(bytes(16))
+    waiting, unlocked, caller = list[threading.Thread](), threading.Event(), threading.current_thread()
+
+    def wait(*_: str) -> None:
+        assert threading.current_thread() is not caller
+        waiting.append(threading.current_thread())
+        unlocked.wait()
+
+    with monkeypatch.context() as patched:
+        patched.setattr("postseal.device.identity.KEYRING_CHECK_S", 0.0, raising=False)
+        patched.setattr(keyring, "get_password", wait)
+        try:
+            status = Device.inspect(kept_home)
+            [fault] = [each for each in status.conditions if each.subject == "key"]
+            assert (fault.code, status.streams[0].pending) == ("keyring_silent", 1)
+            assert "does not respond. Answer its unlock dialog" in str(fault)
+            until(lambda: waiting)
+            patched.setattr("postseal.device.identity.call_within", None)  # No further thread may start.
+            assert fault in Device.inspect(kept_home).conditions
+        finally:
+            unlocked.set()
+    until(lambda: all(each.subject != "key" for each in Device.inspect(kept_home).conditions))
 
 
 def refuse(device: Device, number: int, reason: Reason) -> None:

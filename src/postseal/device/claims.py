@@ -34,7 +34,7 @@ from postseal.device.home import Conditions, IdentityChanged
 from postseal.device.http import CLAIM_PATH, EXTRA_TIMEOUTS_S, FIRST_EXTENDED_STEP, Backoff, HttpClient
 from postseal.device.identity import Renewer
 from postseal.device.responses import ForeignResponse, HiddenConflict, HiddenRefusal, RateLimited, Response, Throttled
-from postseal.device.system import start_timer, uptime_s
+from postseal.device.system import call_within, uptime_s
 from postseal.errors import DeviceError, NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 
@@ -199,17 +199,12 @@ class Claims:
 
     def end_long_poll(self) -> None:
         """Try to supersede an abandoned long poll. A gateway may keep it open, and its leases would then be lost."""
-
-        def claim_nothing(http: HttpClient, number: int) -> None:
-            with suppress(DeviceError, IdentityChanged):
-                http.post(CLAIM_PATH, {"number": number, "only": []})
-
         if not self._is_poll_open:
             return
         self._number, self._is_poll_open = self._number + 1, False
-        with suppress(Unreachable), closing(HttpClient(self._http.session)) as http:
+        with suppress(DeviceError, IdentityChanged), closing(HttpClient(self._http.session)) as http:
             http.may_repeat = False
-            start_timer(0, claim_nothing, http, self._number).join(STOP_WAIT_S)  # No timeout ends a hanging DNS lookup.
+            call_within(STOP_WAIT_S, partial(http.post, CLAIM_PATH, {"number": self._number, "only": []}))
 
     def download_elsewhere(self) -> None:
         """Treat the latest claim as lost, and leave the address, whose gateway may have damaged the commands."""

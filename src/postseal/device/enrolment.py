@@ -5,7 +5,6 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable, Collection, Generator
-from concurrent.futures import Future, wait
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -42,7 +41,7 @@ from postseal.device.sender import explain_blocked, read_stream
 from postseal.device.settlements import SETTLE_PATH, confirm_settlements
 from postseal.device.store import Store, advise_on_copy, retry_repaired
 from postseal.device.sync import Syncer
-from postseal.device.system import start_timer
+from postseal.device.system import call_within
 from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason, Unreachable
 from postseal.private_files import exists, replace_private
@@ -268,19 +267,8 @@ def _dismiss_failed_attempts(home: Home, store: Store) -> None:
 
 def _ask_within(timeout_s: float | None, session: Session, ask: Callable[[HttpClient], T]) -> T:
     """Raise Unreachable if `ask` takes more than `timeout_s`. It runs in a thread, because a lookup has no timeout."""
-    result = Future[T]()
-
-    def run(http: HttpClient) -> None:
-        try:
-            result.set_result(ask(http))
-        except Exception as error:  # noqa: BLE001 - the waiting thread raises it
-            result.set_exception(error)
-
     with closing(HttpClient(session)) as http:
-        start_timer(0, run, http)
-        if not wait([result], timeout_s).done:
-            raise Unreachable("the service did not respond in time")
-    return result.result()
+        return call_within(timeout_s, partial(ask, http))
 
 
 def _find_identity(store: Store) -> Identity | None:

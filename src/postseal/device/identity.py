@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, fields
+from functools import partial
 from http import HTTPStatus
 from importlib import import_module
 from typing import Any, Final, Self
@@ -23,7 +24,7 @@ from postseal.device.logs import log
 from postseal.device.repair import Row, select_all
 from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request, try_each
 from postseal.device.store import Store, retry_repaired
-from postseal.device.system import start_timer
+from postseal.device.system import call_within, register_at_fork, start_timer
 from postseal.errors import (
     DeviceError,
     HomeUnusable,
@@ -43,7 +44,8 @@ from postseal.wire.identity import PlainCredential, generate_credential, parse_c
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
 KEYRING_NOTICE_S: Final = 3.0
-KEYRING_NOTICE: Final = "waiting for the system's keyring. Answer its unlock dialog, or restart its daemon."
+KEYRING_CHECK_S: Final = 10.0  # How long the status or a repair waits for the keyring.
+KEYRING_ADVICE: Final = "Answer its unlock dialog, or restart its daemon."
 NO_SESSION: Final = (
     "The key may be intact: under cron or ssh, a process may lack the user's D-Bus session."
     f" Check the backend with `keyring diagnose`. If the key is lost: {NEW_CODE}"
@@ -62,6 +64,9 @@ KEY_PROBLEMS: Final[dict[str, str]] = {
 }
 REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}  # Codes that mean a refusal of the key or the credential.
 TOO_MANY_KEYS: Final = "The device has too many keys. Wait until old ones retire, or ask an operator to revoke them."
+
+_keyring_calls: Final = dict[int, float]()  # When each thread that waits for the keyring began to wait.
+register_at_fork(after_in_child=_keyring_calls.clear)
 
 
 class KeyUnreadable(KeyUnusable):
@@ -159,6 +164,15 @@ class KeyStore:
             raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
         return self._cache.setdefault(keyid, key)
 
+    def find_promptly(self, keyid: str) -> SigningKey:
+        """Like `find`, but raise HomeUnusable if the keyring is silent for KEYRING_CHECK_S. Raises Unreachable."""
+        if not self.may_wait(keyid):
+            return self.find(keyid)
+        silent = HomeUnusable("the system's keyring does not respond", KEYRING_ADVICE, code="keyring_silent")
+        if any(time.monotonic() - started_s >= KEYRING_CHECK_S for started_s in _keyring_calls.copy().values()):
+            raise silent  # Each further call would add a wait, a thread and perhaps a dialog.
+        return call_within(KEYRING_CHECK_S, partial(self.find, keyid), silent)
+
     def may_wait(self, keyid: str) -> bool:
         """Whether `find` would ask a keyring, which may wait for a password."""
         return bool(self._keyring) and keyid not in self._cache
@@ -175,16 +189,17 @@ class KeyStore:
 
     def is_signature_wrong(self, payload: bytes, keyid: str, signature: bytes) -> bool:
         """Whether the key gives the payload another signature. False if the key is unusable."""
-        with suppress(HomeUnusable):
-            return self.find(keyid).sign(payload) != signature
+        with suppress(DeviceError):
+            return self.find_promptly(keyid).sign(payload) != signature
         return False
 
     def _call_keyring(self, function: str, *args: str) -> str | None:
         """Wait without a limit, because a person may have to enter a password."""
         keyring, notice = self._keyring, None
         with suppress(Unreachable):  # The call also works without a thread for the notice.
-            notice = start_timer(KEYRING_NOTICE_S, log.warning, KEYRING_NOTICE)
+            notice = start_timer(KEYRING_NOTICE_S, log.warning, f"waiting for the system's keyring. {KEYRING_ADVICE}")
         try:
+            _keyring_calls[threading.get_ident()] = time.monotonic()
             return getattr(keyring, function)(KEYRING_SERVICE, *args)
         except Exception as error:  # noqa: BLE001 - backends raise their own errors
             if isinstance(error, keyring.errors.NoKeyringError):
@@ -194,6 +209,7 @@ class KeyStore:
             advice = "Start and unlock it, and check its backend with `keyring diagnose`."
             raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}", advice) from None
         finally:
+            _keyring_calls.pop(threading.get_ident(), None)
             if notice:
                 notice.cancel()
 

@@ -272,8 +272,8 @@ def _status(
 
 def _check_key(home: Home, identity: Identity) -> Condition | None:
     try:
-        KeyStore(home).find(identity.keyid)  # Bypass the cache: the next process must be able to load the key.
-    except HomeUnusable as error:
+        KeyStore(home).find_promptly(identity.keyid)  # Bypass the cache: the next process must be able to load the key.
+    except DeviceError as error:
         return Condition("key", error.code, error.problem, error.advice)
     return None
 

@@ -14,6 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Generator, Mapping
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
@@ -170,6 +171,25 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
             advice = "Finish this work before the main thread returns, or use Python 3.12.3 or later."
         raise Unreachable(f"a thread is needed: {error}", advice=advice, code="no_thread") from None
     return timer
+
+
+def call_within(timeout_s: float | None, function: Callable[[], T], late: Exception | None = None) -> T:
+    """Call a function that no timeout can end, such as a DNS lookup. It runs in a thread, which may outlast the wait.
+
+    After `timeout_s`, this raises `late` or Unreachable. It also raises Unreachable if no thread can start.
+    """
+    result = Future[T]()
+
+    def run() -> None:
+        try:
+            result.set_result(function())
+        except Exception as error:  # noqa: BLE001 - the waiting thread raises it
+            result.set_exception(error)
+
+    start_timer(0, run).join(timeout_s)
+    if not result.done():
+        raise late or Unreachable("the service did not respond in time")
+    return result.result()
 
 
 def forward_exit(error: BaseException) -> bool:
