@@ -2,9 +2,11 @@
 
 import itertools
 import json
+import random
 import threading
 import time
 from contextlib import suppress
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -133,6 +135,24 @@ def test_no_project_starves_another_under_the_services_rate_limit(plane: Plane, 
         device.sync(retry_for_s=0)
     assert (plane.cursor("sensor"), plane.cursor("sensor", "zeus")) == ((100, 100), (12, 12))
     assert max(sizes) > batches.FIRST_BATCH_BYTES // 2  # The batches have grown again.
+
+
+@pytest.mark.parametrize("projects", [("apollo", "zeus")])
+def test_short_runs_share_the_services_rate_limit(
+    plane: Plane, home: Path, device: Device, projects: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: each new process began with the first project, whose backlog took all permits."""
+    monkeypatch.setattr(random, "random", random.Random(1).random)
+    monkeypatch.setattr(batches, "BATCH_EVENTS", 1)
+    monkeypatch.setattr(sync, "MAX_JOBS", 1)  # On a slow machine, the projects would race.
+    device.send_all([Event("heartbeat", beat(number), project=each) for each in projects for number in range(1, 10)])
+    permits, limited = list[None](), answer("429 X", problem("sync_rate_limited", retryable=True))
+    with through(device, plane, lambda _: permits.pop() if permits else limited):
+        for _ in range(6):
+            permits[:] = [None]
+            with Device(home) as run, pytest.raises(Unreachable, match="sync_rate_limited"):
+                run.sync(retry_for_s=0)
+    assert min(plane.cursor("sensor", project)[0] for project in projects) >= 2
 
 
 @pytest.mark.parametrize(

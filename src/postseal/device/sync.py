@@ -11,6 +11,7 @@ If another process sends those events and the lock stays busy, the sync succeeds
 import math
 import os
 import queue
+import random
 import re
 import threading
 import time
@@ -266,8 +267,11 @@ class Syncer:
 
         With `on_round`, other projects that become due get jobs too. Those are abandoned when the wait ends.
         """
+        # A new process does not know which project got the permits of the last run, so chance breaks the tie.
+        was_refused = (failure := self._home.conditions.get("sending")) and failure.code == "refused"
+        draw = random.random if was_refused else lambda: 0.0
         # Events go before mere checks. Under the service's rate limit, the project that has waited longest goes first.
-        streams = sorted(self._streams(), key=lambda each: (not each[1].pending, each[0].limited_since_s))
+        streams = sorted(self._streams(), key=lambda each: (not each[1].pending, each[0].limited_since_s, draw()))
         waiting = [sender for sender, stream in streams if sender.needs_sync(stream)]
         awaited, jobs, ended = set(waiting), dict[Sender, Job](), queue.SimpleQueue[Sender]()
         started_s, round_ends_s, turns = time.monotonic(), time.monotonic() + ROUND_S, list[Job]()
