@@ -235,7 +235,9 @@ def test_sync_fails_while_a_result_waits_outside_the_outbox(device: Machine, mon
     tenant = client.Device.inspect(device.home).identity.tenant
     assert write_waiting(Home(device.home), [Result(1, bytes(32), bytes(32), event, tenant)])
     with monkeypatch.context() as full:
-        full.setattr("postseal.device.results._insert", Mock(side_effect=OutboxFull("the disk is full", code="disk_full")))
+        full.setattr(
+            "postseal.device.results._insert", Mock(side_effect=OutboxFull("the disk is full", code="disk_full"))
+        )
         ran = device("sync")
     assert (ran.code, "wait outside the outbox, and were not sent" in ran.err) == (1, True)
     assert device("sync").code == 0

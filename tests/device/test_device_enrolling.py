@@ -227,7 +227,7 @@ def test_a_failed_rotation_after_an_enrolment_keeps_the_newest_key(
     first, newest = device.status().identity.keyid, device.rotate_key()
     monkeypatch.setattr(identity.Renewer, "_register", Mock(side_effect=Unreachable("down")))
     enrol_with(plane, home, code)
-    assert (codes(device), identity.earlier_keyids(device._store)) == (["unreachable"], [newest, first])
+    assert (codes(device), device.status().identity.earlier_keyids) == (["unreachable"], [newest, first])
 
 
 def test_a_refusal_leaves_no_unfinished_enrolment_and_forgets_no_key(plane: Plane, home: Path, device: Device):
@@ -433,7 +433,7 @@ def test_credential_recovery_in_flight_does_not_follow_a_change_of_tenant(
     other = plane.with_tenant()
     plane.query("UPDATE credentials SET expires_at = now() WHERE tenant = %s")
     with monkeypatch.context() as patched:
-        patched.setattr(identity, "earlier_keyids", lambda _: other.enrol(home, "sensor") or [])
+        patched.setattr(identity, "read_attempts", lambda _: other.enrol(home, "sensor") or {})
         with pytest.raises(home_module.IdentityChanged):
             device._workers.session.recover_credential(device._workers.down)
     send(device, 1)

@@ -496,8 +496,11 @@ def _program_handler(line: str, home: Home, timeout_s: int | None = None) -> Han
         raise DeviceError(f"there is no program {' '.join(program[:1])!r}", advice)
 
     def handle(command: Command) -> object:
+        # No other running program has this prefix. Containers can have different homes at the same path.
+        status = home.root.stat()
+        digest = hashlib.sha256(f"{status.st_dev} {status.st_ino} {command.project}".encode()).hexdigest()
+        prefix = f"postseal-result-{digest[:16]}-"
         # The result comes in a file. A pipe would stay open for as long as any daemon that the program starts.
-        prefix = _result_folder_prefix(home, command.project)
         with _create_result_folder(home, prefix) as folder:
             _remove_abandoned_folders(Path(folder), prefix)
             file = Path(folder, "result")
@@ -519,12 +522,6 @@ def _program_handler(line: str, home: Home, timeout_s: int | None = None) -> Han
         return {"output": answer} if answer else None
 
     return handle
-
-
-def _result_folder_prefix(home: Home, project: str) -> str:
-    """Return a prefix that no other running program has. Containers can have different homes at the same path."""
-    status = home.root.stat()
-    return f"postseal-result-{hashlib.sha256(f'{status.st_dev} {status.st_ino} {project}'.encode()).hexdigest()[:16]}-"
 
 
 def _remove_abandoned_folders(own: Path, prefix: str) -> None:

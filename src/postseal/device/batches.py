@@ -257,7 +257,11 @@ class Batcher:
         self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Drop settled events.
         newest = self._find_newest() if self.reach and (self._is_probing or self.paused) else {}
         if self._is_probing and len(sizes) == limit and not newest:
-            sizes |= self._sample_backlog(after)
+            # Search one more part of the backlog. Each lost probe moves that part from the end to the front.
+            stream = self.read_stream()
+            windows = 1 + max(stream.next - stream.contiguous, 0) // PROBE_WINDOW
+            start = stream.next - 1 - (1 + self._lost_probes % windows) * PROBE_WINDOW
+            sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
         waiting = self.suspects.keys() | {number for number, pause in self.paused.items() if pause.is_active}
         due = [number for number in sizes if number not in waiting]
         if self._is_probing and (newest or due):
@@ -285,13 +289,6 @@ class Batcher:
         beyond = self._outbox.pending_sizes(self.project, self.reach, self.read_stream().contiguous + self.reach)
         skipped = {*beyond, *self._loss_order, *self.stuck, *self.paused}
         return {key: sizes[key] for key in reversed(sizes) if key not in skipped and sizes[key] <= FIRST_BATCH_BYTES}
-
-    def _sample_backlog(self, after: int) -> dict[int, int]:
-        """Return the sizes in one part of the backlog. Each lost probe moves that part from the end to the front."""
-        stream = self.read_stream()
-        windows = 1 + max(stream.next - stream.contiguous, 0) // PROBE_WINDOW
-        start = stream.next - 1 - (1 + self._lost_probes % windows) * PROBE_WINDOW
-        return self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
 
     def _defer_slow(self, due: list[int], slow: list[int]) -> list[int]:
         """Send the current backlog before the `slow` events. Newer events wait, or the slow ones might never go."""

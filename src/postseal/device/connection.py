@@ -193,7 +193,8 @@ class Connection:
                 body_bytes += count
                 sent, received = self._count_bytes()
                 if sent > last_sent:
-                    last_sent, self.link_s = sent, time.monotonic() - started_s - self._measure_latency_s()
+                    [rtt_us] = self._read_tcp_info(TCP_MIN_RTT)
+                    last_sent, self.link_s = sent, time.monotonic() - started_s - rtt_us / 1e6
                 received = min(max(received - start_received, body_bytes), body_bytes + MAX_UNREPORTED_BYTES)
                 new_bytes = sent - start_sent + received - own_bytes
                 if new_bytes > 0 and (now_s := time.monotonic()) < deadline_s:
@@ -237,20 +238,16 @@ class Connection:
             self.was_suspended = True
         self._awake_s = now_s
 
-    def _measure_latency_s(self) -> float:
-        """Return the shortest recent round trip, or 0 if the kernel does not tell."""
-        [rtt_us] = self._read_tcp_info(TCP_MIN_RTT) or [0]
-        return rtt_us / 1e6
-
     def _count_bytes(self) -> tuple[int, ...]:
-        """Return how many bytes the peer has acknowledged and sent, or zeros if the kernel does not tell."""
-        return self._read_tcp_info(TCP_INFO) or (0, 0)
+        """Return how many bytes the peer has acknowledged and sent."""
+        return self._read_tcp_info(TCP_INFO)
 
     def _read_tcp_info(self, fields: struct.Struct) -> tuple[int, ...]:
+        """Return the socket's statistics, or zeros if the kernel does not tell."""
         if sys.platform == "linux" and (sock := self._socket) is not None:
             with suppress(OSError, struct.error):
                 return fields.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, fields.size))
-        return ()
+        return fields.unpack(bytes(fields.size))
 
     def open(self, url: str) -> http.client.HTTPConnection:
         """Reuse the connection to `url`, or open one. Raises OSError, or Unreachable for a proxy or a TLS setting."""

@@ -27,7 +27,6 @@ from postseal.device.identity import (
     Renewer,
     SigningKey,
     StoredSession,
-    earlier_keyids,
     read_attempts,
     read_identity,
     renewal_time_ms,
@@ -175,7 +174,8 @@ def _enrol(
         with home.lock("renewing"):
             # Only the service's newest key can recover a credential. Since an earlier attempt registered this key,
             # a rotation or another code may have registered a newer one.
-            own = [] if previous is None or is_replacement else _own_keyids(store)
+            kept = None if previous is None or is_replacement else read_identity(store)
+            own = [keyid for keyid in (kept.rotating, kept.keyid, *kept.earlier_keyids) if keyid] if kept else []
             if key.keyid in attempts.values() and (len(own) > 1 or len(attempts) > 1):
                 identity = replace(identity, rotating=keys.generate().keyid)
             signers = "SELECT keyid FROM device UNION SELECT keyid FROM events WHERE state = 'pending'"
@@ -243,12 +243,6 @@ def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_devi
             home.conditions.clear(condition.subject)
 
 
-def _own_keyids(store: Store) -> list[str]:
-    """Return the device's latest keys, newest first."""
-    identity = read_identity(store)
-    return [keyid for keyid in (identity.rotating, identity.keyid, *earlier_keyids(store)) if keyid]
-
-
 def _dismiss_failed_attempts(home: Home, store: Store) -> None:
     """Stop showing an unfinished enrolment if no attempt gave this device a key that it does not use.
 
@@ -258,7 +252,7 @@ def _dismiss_failed_attempts(home: Home, store: Store) -> None:
         return
     with suppress(DeviceError), home.lock("renewing", waits=False):
         identity, keys = read_identity(store), KeyStore(home)
-        unused = set(read_attempts(home).values()) - {identity.keyid, *earlier_keyids(store)}
+        unused = set(read_attempts(home).values()) - {identity.keyid, *identity.earlier_keyids}
         session = StoredSession(home, store, keys, identity)
         if not _ask_within(CHECK_WAIT_S, session, lambda http: any(_is_key_known(http, keys.find(k)) for k in unused)):
             store.finish_enrolment()  # An attempt may have failed after its commit.

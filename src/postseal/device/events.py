@@ -294,7 +294,7 @@ class EventWriter:
         if action is RefusalAction.SIGN_AGAIN:
             update = "UPDATE events SET payload = ?, keyid = ?, signature = ? WHERE id = ?"
             self.database.execute(update, [*self._sign(payload), event.number])
-        elif action is RefusalAction.RENUMBER and not self._renumber_or_reject(event.number, event.project, payload):
+        elif action is RefusalAction.RENUMBER and not self.renumber_or_reject(event.number, event.project, payload):
             return RefusalAction.REJECT  # The old sequence is taken, so it needs no filler.
         elif action is RefusalAction.REJECT:
             is_unknown = refused.reason is Reason.KIND_UNKNOWN
@@ -324,16 +324,12 @@ class EventWriter:
         self.fill(event.project, [event.sequence])
         return True
 
-    def renumber_if_intact(self, number: int, project: str, raw: bytes) -> None:
-        """Renumber an event, or reject it if it is damaged or becomes too large."""
+    def renumber_or_reject(self, number: int, project: str, raw: bytes) -> bool:
+        """Return False if the event was rejected: it is damaged, or a longer sequence or name makes it too large."""
         if self.is_damaged(number):
             reject = "UPDATE events SET state = 'rejected', reason = 'signature_invalid' WHERE id = ?"
             self.database.execute(reject, [number])
-        else:
-            self._renumber_or_reject(number, project, raw)
-
-    def _renumber_or_reject(self, number: int, project: str, raw: bytes) -> bool:
-        """Return False if the event was rejected: a longer sequence or device name can make a payload too large."""
+            return False
         try:
             self.renumber(number, project, raw)
         except EventInvalid as error:
@@ -369,7 +365,7 @@ def readdress(writer: EventWriter) -> None:
         ORDER BY project, sequence DESC LIMIT ?"""
     while rows := database.execute(select, [PAYLOAD_ROWS]).fetchall():
         for number, project, payload in rows:
-            writer.renumber_if_intact(number, project, payload)
+            writer.renumber_or_reject(number, project, payload)
 
 
 def _event_id(idempotency_key: str | None, route: dict[str, Any], data: dict[str, Any]) -> str:

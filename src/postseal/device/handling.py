@@ -68,7 +68,16 @@ class Watcher:
         self.running.clear()  # A forked child inherits this set, but not the handlers.
         while self._leftovers:
             _remove_marker(self._leftovers.pop())
-        matches = map(CRASH_SUBJECT.fullmatch, _report_crashes(self._home))
+        with suppress(OSError):
+            for marker, attempt in _find_markers(self._home).items():
+                if attempt:
+                    self._report_crash(_describe_crash(attempt))
+                _remove_marker(marker)
+        conditions = self._conditions.current()
+        for condition in conditions:
+            if condition.code == "handler_hangs":
+                self._conditions.clear(condition.subject)
+        matches = (CRASH_SUBJECT.fullmatch(each.subject) for each in conditions if each.code == "handler_died")
         self._crashed = {match[0]: match[2] for match in matches if match}
 
     @contextmanager
@@ -84,7 +93,7 @@ class Watcher:
         except BaseException as error:
             if not (isinstance(error, Exception) or (attempt.attempt == 1 and system.is_interruption(error))):
                 problem = f"the application's handler raised {type(error).__name__}"
-                _report_crash(self._home, _describe_crash(attempt, problem))
+                self._report_crash(_describe_crash(attempt, problem))
             raise
         finally:
             self._home.show_receiving()
@@ -95,6 +104,9 @@ class Watcher:
             has_ended.set()
             timer.cancel()
             timer.join()
+
+    def _report_crash(self, crash: Condition) -> None:
+        self._conditions.report(crash.subject, crash.code, crash.text, crash.advice, attempt=crash.attempt)
 
     def _report_hang(self, project: str, lease_s: float, has_ended: threading.Event) -> None:
         subject = f"handling in {project}"
@@ -173,24 +185,6 @@ def _find_markers(home: Home) -> dict[Path, Attempt | None]:
 def _advise_restart(pid: int) -> str:
     receiver = f"process {pid}" if pid else "the receiver"
     return f"If it hangs, restart {receiver}. If SIGTERM does not end it, send the signal again."
-
-
-def _report_crashes(home: Home) -> list[str]:
-    """Return the subjects of all crashes. The caller holds the `receiving` lock, so no handler is running."""
-    with suppress(OSError):
-        for marker, attempt in _find_markers(home).items():
-            if attempt:
-                _report_crash(home, _describe_crash(attempt))
-            _remove_marker(marker)
-    conditions = home.conditions.current()
-    for condition in conditions:
-        if condition.code == "handler_hangs":
-            home.conditions.clear(condition.subject)
-    return [condition.subject for condition in conditions if condition.code == "handler_died"]
-
-
-def _report_crash(home: Home, crash: Condition) -> None:
-    home.conditions.report(crash.subject, crash.code, crash.text, crash.advice, attempt=crash.attempt)
 
 
 def _describe_crash(attempt: Attempt, problem: str = "a process ended while it handled a command") -> Condition:

@@ -253,6 +253,11 @@ class Identity:
         """Whether the credential was due for renewal at the last contact. After its expiry, only a recovery helps."""
         return abs(self.credential_renews_ms) <= (self.contact_ms or 0) < self.credential_expires_ms
 
+    @property
+    def earlier_keyids(self) -> list[str]:
+        """The keys that the last rotations and enrolments replaced, newest first."""
+        return (self.keyid_before or "").split()
+
     def is_same_tenant(self, other: Self) -> bool:
         """Whether both belong to one tenant.
 
@@ -266,7 +271,7 @@ class Identity:
         # Each enrolment has a new key. If only the generation differs, its stored value is damaged.
         is_replaced = self.generation != other.generation and self.keyid != other.keyid
         # `init --restored` accepts a tenant that was created again, and then keeps the earlier keys.
-        is_same_tenant = self.is_same_tenant(other) or self.keyid in (other.keyid_before or "").split()
+        is_same_tenant = self.is_same_tenant(other) or self.keyid in other.earlier_keyids
         return is_same_tenant and self.device == other.device and not is_replaced
 
     def since_contact_ms(self) -> int | None:
@@ -284,11 +289,6 @@ def read_identity(store: Store) -> Identity:
     if not rows:
         raise NotEnrolled(NO_DEVICE)
     return Identity.from_row(rows[0])
-
-
-def earlier_keyids(store: Store) -> list[str]:
-    """Return the keys that the last rotations and enrolments replaced, newest first."""
-    return [keyid for [keyids] in store.query("SELECT keyid_before FROM device") for keyid in (keyids or "").split()]
 
 
 def read_attempts(home: Home) -> dict[str, str]:
@@ -451,7 +451,7 @@ class StoredSession(Session):
             return False
 
         # A rotation's response may have been lost, and a restored service may know only an earlier key.
-        keyids = [keyid for keyid in (identity.keyid, identity.rotating, *earlier_keyids(self._store)) if keyid]
+        keyids = [keyid for keyid in (identity.keyid, identity.rotating, *identity.earlier_keyids) if keyid]
         # An unfinished enrolment may have registered the newest key, but perhaps in another tenant of the same name.
         # So that key only creates the credential. The device adopts it if a repeat with the current key succeeds.
         unfinished = list[str]()
@@ -642,7 +642,7 @@ class Renewer:
                 return not self._register(key, self._keys.find(keyid), identity)
             return False
 
-        return try_each(register, [*other_keyids, *earlier_keyids(self._store)])
+        return try_each(register, [*other_keyids, *identity.earlier_keyids])
 
     def _renew_credential(self, identity: Identity) -> None:
         if not identity.is_renewal_due:

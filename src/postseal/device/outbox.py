@@ -365,27 +365,23 @@ class Outbox:
 
     def retry_kind(self, kind: str) -> None:
         """Queue the events that were waiting for `kind`, oldest first."""
-        select = """
-            SELECT id, project, payload FROM events
-            WHERE state = 'rejected' AND reason = 'kind_unknown' AND detail = ? AND id > ? ORDER BY id"""
-        self._retry_selected(select, kind)
+        self._retry_selected("WHERE state = 'rejected' AND reason = 'kind_unknown' AND detail = ?", kind)
 
     @retry_repaired
     @hides_locals
     def retry_rejected(self, project: str, number: int | None = None) -> int:
         """Queue a project's rejected events again, or only event `number`. Return how many events matched."""
-        select = """
-            SELECT id, project, payload FROM events INDEXED BY events_rejected
-            WHERE state = 'rejected' AND project = ? AND id = coalesce(?, id) AND id > ? ORDER BY id"""
-        return self._retry_selected(select, project, number)
+        selection = "INDEXED BY events_rejected WHERE state = 'rejected' AND project = ? AND id = coalesce(?, id)"
+        return self._retry_selected(selection, project, number)
 
-    def _retry_selected(self, select: str, *values: object) -> int:
+    def _retry_selected(self, selection: str, *values: object) -> int:
         def retry_step(writer: EventWriter) -> list[Any]:
+            select = f"SELECT id, project, payload FROM events {selection} AND id > ? ORDER BY id"  # noqa: S608 - constants
             with closing(writer.database.execute(select, [*values, after])) as cursor:
                 # `len` would raise for a payload whose type is damaged.
                 rows = _take_step(cursor, lambda row: sys.getsizeof(row[2]) + PAGE)
             for number, project, payload in rows:
-                writer.renumber_if_intact(number, project, payload)
+                writer.renumber_or_reject(number, project, payload)
             return rows
 
         after = count = 0
@@ -478,10 +474,7 @@ class Outbox:
         if not self._store.query(compare, project, contiguous, highest):
             return False
         self._store.write(BLOCK_LEFT)
-        select = """
-            SELECT id, project, payload FROM events
-            WHERE project = ? AND state = 'acknowledged' AND sequence < 0 AND id > ? ORDER BY id"""
-        self._retry_selected(select, project)
+        self._retry_selected("WHERE project = ? AND state = 'acknowledged' AND sequence < 0", project)
         return True
 
     def requeue(self, project: str, missing: Ranges) -> int:

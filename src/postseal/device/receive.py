@@ -361,11 +361,6 @@ class Receiver:
                 errors |= {name: failed[name] if name in self._settlements.unconfirmed else error for name in failed}
                 return
 
-    def _report_timeout(self, error: TimedOut) -> None:
-        """Report a claim's timeout before the recovery, whose own timeouts can add up to minutes."""
-        if not (self._claims.stop.is_set() or self._http.connection.was_suspended):
-            self._conditions.report_error("receiving", error)
-
     def _clear_failure(self, claim: Claim) -> None:
         """Clear the `receiving` condition as soon as a valid command arrives, without waiting for the handlers."""
         if self._conditions.get("receiving") and not self._keys.is_damaged(claim.items[0]):
@@ -373,8 +368,9 @@ class Receiver:
 
     def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
         """Return whether to claim again. `count` claims preceded the failed one, and `address` had worked last."""
-        if isinstance(error, TimedOut) and (count or not wait_s):  # A NAT may drop long polls regularly.
-            self._report_timeout(error)
+        is_timeout = isinstance(error, TimedOut) and (count or not wait_s)  # A NAT may drop long polls regularly.
+        if is_timeout and not (self._claims.stop.is_set() or self._http.connection.was_suspended):
+            self._conditions.report_error("receiving", error)  # The recovery's own timeouts can add up to minutes.
         if not isinstance(error, RequestLost):  # `HttpClient` leaves a claim's repeats to this function.
             return self._http.failover.should_repeat and count + 1 < MAX_ADDRESSES
         if self._claims.stop.is_set() or not self._claims.lost:

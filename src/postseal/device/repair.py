@@ -453,7 +453,11 @@ class _Copier:
 
     def _read_rows(self, page: bytes, read: Callable[[int], bytes]) -> Iterator[tuple[str, Row]]:
         """Yield the intact rows of a page, and their tables. `read` returns an overflow page."""
-        for rowid, values in _read_cells(page, read):
+        for offset in _find_cells(page):  # A free page has none, because `secure_delete` empties it.
+            try:
+                rowid, values = _read_cell(page, offset, read)
+            except (LookupError, ValueError, struct.error):  # The cell is damaged.
+                continue
             for table, columns in self._tables.items():
                 if (row := _match_row(columns, rowid, values)) and (table != "events" or self._is_intact(row)):
                     yield table, row
@@ -654,13 +658,6 @@ def _find_cells(page: bytes) -> tuple[int, ...]:
         return ()
     [count] = struct.unpack_from(">H", page, 3)
     return struct.unpack_from(f">{min(count, (PAGE - 8) // 2)}H", page, 8)
-
-
-def _read_cells(page: bytes, read: Callable[[int], bytes]) -> Iterator[tuple[int, list[Any]]]:
-    """Yield the id and the values of each readable row. A free page has none, because `secure_delete` empties it."""
-    for offset in _find_cells(page):
-        with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
-            yield _read_cell(page, offset, read)
 
 
 def _read_cell(page: bytes, offset: int, read: Callable[[int], bytes]) -> tuple[int, list[Any]]:

@@ -413,18 +413,14 @@ class Sender:
     def _check_refusals(self, events: Sequence[PendingEvent], verdicts: list[Verdict]) -> str | None:
         """Record the first refusal that leaves a gap. Return the reason if the service refuses the whole stream."""
         for event, verdict in zip(events, verdicts, strict=True):
-            if self._blocks_stream(event, verdict):
+            # With a writable outbox, an event with an old key or a taken sequence could be signed again or renumbered.
+            has_old_key = verdict.reason in KEY_PROBLEMS and event.keyid != read_identity(self._store).keyid
+            if verdict.reason in BLOCKED and verdict.reason != Reason.SEQUENCE_CONFLICT and not has_old_key:
                 return verdict.reason
             needs_filler = verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable
             if needs_filler and not (verdict.outcome or self.gap_cause):
                 self.gap_cause = f"the service refused sequence {event.sequence} ({verdict.reason})"
         return None
-
-    def _blocks_stream(self, event: PendingEvent, verdict: Verdict) -> bool:
-        """Whether a refusal would also block the stream if the event could be signed again or renumbered."""
-        if verdict.reason in KEY_PROBLEMS:
-            return event.keyid == read_identity(self._store).keyid
-        return verdict.reason in BLOCKED and verdict.reason != Reason.SEQUENCE_CONFLICT
 
     def _reconcile(self, job: Job, stream: Stream) -> bool:
         """Compare the stream with the service's, unless that was done before. Return whether it may send."""

@@ -839,20 +839,18 @@ def _disconnect_all() -> None:
         store.disconnect_if_idle()
 
 
-def _inode(file: Path) -> Inode:
+def _stat(file: Path) -> os.stat_result | None:
     try:
-        stat = file.stat()
+        return file.stat()
     except FileNotFoundError:
         return None
     except OSError as error:
         raise file_error(file, "read", error) from None
-    return stat.st_dev, stat.st_ino
+
+
+def _inode(file: Path) -> Inode:
+    return (stat.st_dev, stat.st_ino) if (stat := _stat(file)) else None
 
 
 def _size(file: Path) -> int:
-    try:
-        return file.stat().st_size
-    except FileNotFoundError:
-        return 0
-    except OSError as error:
-        raise file_error(file, "read", error) from None
+    return stat.st_size if (stat := _stat(file)) else 0

@@ -200,21 +200,19 @@ class Syncer:
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
-    def follow_events(self, retry_for_s: float, stop: threading.Event) -> Follower:
-        """Return a follower for the events that are pending now.
+    def follow(self, retry_for_s: float, stop: threading.Event, needed: set[str] | None) -> Follower:
+        """Return a follower for the results in the `needed` projects, or else for the events that are pending now.
 
         The follower keeps trying to take the lock for LINGER_S after these events are sent,
         because only the holder of the lock compares the streams and notices a restored service.
         """
+        if needed is not None:
+            return Follower(self._home, lambda: len(needed & self._outbox.projects_with_results()), stop)
         newest = MAX_INTEGER
         with suppress(DeviceError):  # The sync reports an unreadable outbox.
             newest = self._outbox.newest_number()
         count, timeout_s = partial(self._outbox.count_pending, newest), max(retry_for_s, MIN_LOCK_WAIT_S)
         return Follower(self._home, count, stop, timeout_s, linger_s=LINGER_S)
-
-    def follow_results(self, projects: set[str], stop: threading.Event) -> Follower:
-        """Return a follower for the results of commands in these projects."""
-        return Follower(self._home, lambda: len(projects & self._outbox.projects_with_results()), stop)
 
     def _send_unrecorded(self, error: DeviceError, retry_for_s: float, stop: threading.Event) -> DeviceError:
         """Send from an unwritable outbox. Return the disk's `error`, extended by the result and by other problems."""

@@ -20,7 +20,7 @@ from postseal.device.store import Store
 from postseal.device.system import uptime_s
 from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.wire import ed25519, keyset
-from postseal.wire.envelope import Envelope, unwrap
+from postseal.wire.envelope import unwrap
 from postseal.wire.payload import open_delivery
 
 KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
@@ -89,7 +89,13 @@ class TrustedKeys:
     def verify(self, delivery: Delivery, *, may_refresh: bool = True) -> Command:
         """Return the command if a trusted key has signed it for this device. Raises Refused and Unreachable."""
         envelope = unwrap(bytes(delivery.envelope))
-        own = self._verify_signature(envelope, may_refresh=may_refresh)
+        if may_refresh and (self._is_replaced or envelope.keyid not in self._read_identity().trusted):
+            self._refresh(KEYSET_RETRY_S)
+        own = self._read_identity()
+        if self._is_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
+            raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
+        if not ed25519.verify(public_key, envelope.signed_bytes, envelope.signature):
+            raise Refused(Reason.SIGNATURE_INVALID, "the signature is not valid")
         open_delivery(envelope.payload, ANY_KIND)
         payload = decode_payload(envelope.payload)
         route = {"tenant": own.tenant, "project": delivery.project, "producer": "controlplane", "audience": own.device}
@@ -114,17 +120,6 @@ class TrustedKeys:
         except Refused:
             return True
         return False
-
-    def _verify_signature(self, envelope: Envelope, *, may_refresh: bool) -> Identity:
-        """Return the identity that trusts the envelope's signature. Raises Refused and Unreachable."""
-        if may_refresh and (self._is_replaced or envelope.keyid not in self._read_identity().trusted):
-            self._refresh(KEYSET_RETRY_S)
-        own = self._read_identity()
-        if self._is_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
-            raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
-        if not ed25519.verify(public_key, envelope.signed_bytes, envelope.signature):
-            raise Refused(Reason.SIGNATURE_INVALID, "the signature is not valid")
-        return own
 
     def _read_identity(self) -> Identity:
         """Return the stored identity with the latest signing keys."""

@@ -97,10 +97,7 @@ class Workers:
         stop_sending, follower = stop, None
         if waits:
             stop_sending = _NestedStop(stop)  # The upkeep outlasts a sync that ends early.
-            if needed is None:
-                follower = syncer.follow_events(retry_for_s, stop_sending)
-            else:
-                follower = syncer.follow_results(needed, stop_sending)
+            follower = syncer.follow(retry_for_s, stop_sending, needed)
         try:
             with tracing.span("sync", "CLIENT"):
                 result = syncer.sync(
