@@ -582,7 +582,7 @@ def test_result_file_is_private_and_in_memory_unless_that_is_full(
     program = """sh -c 'stat -c "%a %n" $(dirname $RESULT_FILE) > $RESULT_FILE'"""
     handler = own_device._program_handler(program, own_device.Home(tmp_path))
     result: Any = handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {}))
-    assert result["output"].startswith(f"700 {os.environ['XDG_RUNTIME_DIR'] if free_bytes else tmp_path}/")
+    assert result["output"].startswith(f"700 {own_device.MEMORY_FOLDER if free_bytes else tmp_path}/")
 
 
 def test_result_folder_of_a_killed_receiver_is_removed_by_the_next_command_of_its_project(tmp_path: Path):
