@@ -33,6 +33,7 @@ from postseal.database.migrate import (
 )
 from postseal.database.pool import Database, Part, connect, conninfo_for
 from postseal.database.session import (
+    CATALOG_PATH,
     SET_UP,
     Session,
     SetUp,
@@ -41,7 +42,7 @@ from postseal.database.session import (
     require_login,
     require_target,
 )
-from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, within_deadline
+from postseal.database.transaction import DATABASE_DEADLINE_S, IDLE_IN_TRANSACTION_TIMEOUT, Connection, within_deadline
 from postseal.errors import StartupError, Unavailable, WritesRefused
 from postseal.logs import logging_errors
 from postseal.process import exit_if_signalled
@@ -93,7 +94,9 @@ class Access:
         if f"{self.prefix}_{Part.INGEST}" not in read_passwords(self.passfile):
             raise StartupError(f"{self.passfile} has no passwords of the service's roles: run `postseal migrate`")
         for part in COMMITTING_PARTS:
-            with connect_at_startup(self.of(part)) as connection, limiting_wait(connection):
+            with connect_at_startup(self.of(part)) as connection, limiting_wait(connection), connection.transaction():
+                connection.execute(f"SET LOCAL search_path = {CATALOG_PATH}")  # Needed only behind a pooler.
+                connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
                 if part is Part.ADMIN:
                     require_schema_owner(connection, self.prefix)
                     require_current_schema(connection)
@@ -215,7 +218,7 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
                 located = thread.submit(lambda: asyncio.run(Session.locate(conninfo))).result()
             connection = stack.enter_context(psycopg.connect(located, autocommit=True))
             with limiting_wait(connection):
-                [row] = connection.execute(SET_UP)
+                [row] = connection.execute(SET_UP, [connection.info.backend_pid])
                 require_target(conninfo, connection.info, set_up := SetUp.of(row))
                 require_login(conninfo, set_up.login)
                 connection.execute("BEGIN").execute("ROLLBACK")  # A pooler in statement mode refuses this.
@@ -408,8 +411,8 @@ class Reaper:
 
 
 async def _fetch(connection: Connection, query: LiteralString, parameters: dict[str, bytes]) -> list[tuple[Any, ...]]:
-    # Another login's function in `public` could otherwise run as the reaper. The setting lasts for this exchange only.
-    set_path = Statement("SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true)")
+    # Behind a pooler, the session has the default search path. This setting lasts for one exchange.
+    set_path = Statement(f"SELECT pg_catalog.set_config('search_path', '{CATALOG_PATH}', true)")
     calls = [set_path(), Statement(query)(**parameters)]
     _, result = await within_deadline(connection, exchange(connection, calls), CHECK_DEADLINE_S)
     return result.rows

@@ -19,6 +19,7 @@ from psycopg import sql
 
 from postseal.database.embedded import make_data_folder
 from postseal.database.pool import Part
+from postseal.database.session import CATALOG_PATH
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, SEARCH_PATH, SET_SEARCH_PATH, Connection
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, replace_private
@@ -256,7 +257,7 @@ def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) ->
             connection.execute("INSERT INTO schema_migrations VALUES (%s, %s)", [migration.version, migration.name])
     finally:
         if not connection.broken:
-            connection.execute("RESET ROLE; RESET search_path; RESET lock_timeout")
+            connection.execute(f"RESET ROLE; SET search_path = {CATALOG_PATH}; RESET lock_timeout")
 
 
 def _build_index(connection: psycopg.Connection, name: str, statement: str) -> None:
@@ -346,6 +347,7 @@ LIMIT_APPLICATIONS: LiteralString = """
 DO $$
 DECLARE function regprocedure;
 BEGIN
+  SET LOCAL search_path = pg_catalog, pg_temp;
   EXECUTE format('REVOKE TEMPORARY ON DATABASE %I FROM PUBLIC', current_database());
   REVOKE CONNECT ON DATABASE postgres, template1 FROM PUBLIC;
   FOR function IN SELECT oid FROM pg_proc WHERE pronamespace = 'pg_catalog'::regnamespace

@@ -96,16 +96,21 @@ OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 Long commands, such as a restore, must outlast a pause of the server. TCP's defaults would wait for 15 minutes or more.
 """
 
-SET_UP: LiteralString = """
+CATALOG_PATH: LiteralString = "pg_catalog, pg_temp"
+"""The search path of a session. With `public`, an application's overload of a function would run as our role."""
+# The parameter is the process id from the login. A pooler makes that id up, and its sessions keep their search path,
+# because other clients share them. An overload cannot replace a function here, as each call has the exact types.
+SET_UP: LiteralString = f"""
 SELECT pg_backend_pid(), (pg_control_system()).system_identifier,
        CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
        current_setting('transaction_read_only')::boolean, extract(epoch FROM pg_postmaster_start_time()),
        session_user,
-       {session},
+       CASE WHEN pg_backend_pid() = %s::bigint THEN set_config('search_path', '{CATALOG_PATH}', false) END,
+       {SET_SESSION.format(local="false")},
        set_config('row_security', 'off', false), set_config('client_min_messages', 'warning', false),
        set_config('default_transaction_isolation', 'read committed', false),
        set_config('default_transaction_deferrable', 'off', false)
-""".replace("{session}", SET_SESSION.format(local="false"))
+"""  # noqa: S608 - constants only
 
 TARGETS: Final = {
     "read-write": {"writable"},
@@ -423,7 +428,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         """
         host, port = self.info.host, self.info.port
         try:
-            cursor = await within_deadline(self, self.execute(SET_UP, prepare=False), SET_UP_TIMEOUT_S)
+            setting_up = self.execute(SET_UP, [self.info.backend_pid], prepare=False)
+            cursor = await within_deadline(self, setting_up, SET_UP_TIMEOUT_S)
         except Unavailable:
             raise psycopg.OperationalError(
                 f"{host} accepted the login, but ran no statement within {SET_UP_TIMEOUT_S:g} s: "

@@ -1,0 +1,74 @@
+"""An application that may create objects in `public` cannot run code with postseal's privileges (CVE-2018-1058).
+
+PostgreSQL prefers a function or operator with the exact argument types, even if the catalogue comes first in the path.
+"""
+
+from pathlib import Path
+
+import psycopg
+import pytest
+from ran import Cli
+from running import on
+
+from postseal.database.access import Access, connect_at_startup
+from postseal.database.pool import connect
+
+OVERLOADS = (
+    "pg_has_role(text, text)",
+    "pg_try_advisory_lock(integer)",
+    "unnest(text[])",
+    "equals(oid, regnamespace)",
+    "equals(oid, regclass)",
+    "equals(oid, integer)",
+)
+
+
+def plant_overloads(access: Access) -> None:
+    """Create functions and operators that fail every statement that uses them."""
+    with psycopg.connect(access.owner, autocommit=True) as owner:
+        for overload in OVERLOADS:
+            body = f"BEGIN RAISE '{overload} ran'; END"
+            owner.execute(f"CREATE FUNCTION public.{overload} RETURNS boolean LANGUAGE plpgsql AS $${body}$$".encode())
+        for right in ("regnamespace", "regclass", "integer"):
+            owner.execute(f"CREATE OPERATOR public.= (FUNCTION = equals, LEFTARG = oid, RIGHTARG = {right})".encode())
+
+
+@pytest.fixture
+def pooled(access: Access, monkeypatch: pytest.MonkeyPatch) -> Access:
+    """A database behind a pooler, which reports a made-up process id."""
+    monkeypatch.setattr(psycopg.ConnectionInfo, "backend_pid", 0)
+    return access
+
+
+def test_commands_use_no_overload(
+    cli: Cli, access: Access, empty: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    archive = tmp_path / "backup"
+    for database, commands in (
+        (access, [["migrate"], ["tenant", "create", "acme"], ["backup", "--to", archive]]),
+        (empty, [["restore", "--from", archive], ["migrate", "--new-passwords"], ["verify"], ["recover"]]),
+    ):
+        plant_overloads(database)
+        for name, value in (on(database) | {"POSTSEAL_ROLE_PREFIX": database.prefix}).items():
+            monkeypatch.setenv(name, value)
+        for command in commands:
+            assert (ran := cli(*command)).code == 0, ran.err
+
+
+def test_the_check_at_startup_uses_no_overload_behind_a_pooler(pooled: Access):
+    plant_overloads(pooled)
+    pooled.check()
+
+
+@pytest.mark.anyio
+async def test_other_clients_of_a_pooler_keep_their_search_path(pooled: Access):
+    with connect_at_startup(pooled.owner) as blocking:
+        assert blocking.execute("SELECT current_schema()").fetchone() == ("public",)
+    async with await connect(pooled.owner, prepare=False) as connection:
+        assert await (await connection.execute("SELECT current_schema()")).fetchone() == ("public",)
+
+
+@pytest.mark.anyio
+async def test_a_direct_session_searches_only_the_catalogue(access: Access):
+    async with await connect(access.owner, prepare=False) as connection:
+        assert await (await connection.execute("SELECT current_schemas(false)")).fetchone() == (["pg_catalog"],)
