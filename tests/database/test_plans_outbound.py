@@ -53,15 +53,15 @@ from postseal.delivery.queue import (
 from postseal.delivery.relay import (
     BLOCKED_DESTINATIONS,
     DROP_INTENTS,
-    DUE_PROJECTS,
     POSTPONE_BLOCKED,
     REFUSE_INTENTS,
     TAKE_INTENT,
     TAKE_INTENTS,
+    TENANTS_WITH_INTENTS,
     WAKE_INTENTS,
 )
 from postseal.delivery.schedule import FIND_DUE
-from postseal.delivery.store import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
+from postseal.delivery.store import FIND_EXISTING, FIND_LOCKED, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
 from postseal.fleet.alert_rules import COMMAND_STALLED, INTENTS_REFUSED
 from postseal.fleet.alerts import OBSERVE_UNCLAIMED
@@ -146,7 +146,7 @@ ID = ("deliveries_tenant_delivery_key", {"tenant", "delivery"})
 FENCE = ("fences_pkey", {"tenant"})
 INTENT = ("intents_pkey", {"tenant", "delivery"})
 NEW_INTENTS = ("intents_fresh", {"tenant", "project"})
-RETRIES = ("intents_again", {"tenant", "project", "due_at"})
+RETRIES = ("intents_again", {"tenant", "due_at"})
 
 
 def in_queue(mode: str) -> tuple[str, set[str]]:
@@ -197,7 +197,8 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         ],
     ),
     ("insert sealed", INSERT_DELIVERIES, [DESTINATION]),
-    ("take intents", TAKE_INTENTS, [RETRIES, NEW_INTENTS, ("intents_fresh", {"tenant", "project", "number"})]),
+    ("take intents", TAKE_INTENTS, [RETRIES, NEW_INTENTS, NEW_INTENTS, INTENT]),
+    ("find locked", FIND_LOCKED, [NAME, DESTINATION]),
     ("take intent", TAKE_INTENT, [INTENT]),
     ("postpone", POSTPONE_BLOCKED, [INTENT, ("intents_blocking", {*NAME[1], "number"}), NAME]),
     ("wake", WAKE_INTENTS, [("intents_blocking", NAME[1])]),
@@ -342,11 +343,11 @@ def test_keys_are_found_by_their_index_when_it_is_taller_than_the_primary_key(
     assert KEY[0] in [node.get("Index Name") for node in plan.nodes]
 
 
-def test_projects_with_intents_are_found_by_index(database: Access):
-    """The query reads each project's first intent of either kind."""
-    plan = planned(database, DUE_PROJECTS)
+def test_tenants_with_intents_are_found_by_index(database: Access):
+    """The query reads each tenant's first due intent of either kind."""
+    plan = planned(database, TENANTS_WITH_INTENTS)
     probes = [(node["Index Name"], columns_of(node["Index Cond"])) for node in plan.nodes if "Index Name" in node]
-    assert in_order(probes) == in_order([NEW_INTENTS, ("intents_again", {"tenant", "project"})])
+    assert in_order(probes) == in_order([NEW_INTENTS, RETRIES])
 
 
 def test_rejected_commands_are_found_by_their_code(database: Access):

@@ -214,7 +214,7 @@ def test_an_intent_is_found_while_it_is_being_signed(access: Access, monkeypatch
     assert transact(access, lambda connection: find_delivery(connection, "other", intent)) is None
 
     async def sign(connection: Connection) -> None:
-        if await take_intents(connection, "acme", "apollo"):
+        if await take_intents(connection, "acme"):
             await publish(connection, orders, 1, delivery=intent)
             await drop_intents(connection, "acme", [intent])
 
@@ -316,7 +316,7 @@ def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
 
     async def work(connection: Connection) -> Cancelled:
         async def relay(other: Connection) -> None:
-            [taken] = await take_intents(other, "acme", "apollo", limit=1)
+            [taken] = await take_intents(other, "acme", limit=1)
             waiting.set()
             await waits_behind(other)
             await publish(other, orders, 1, delivery=taken.delivery)

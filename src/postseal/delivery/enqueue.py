@@ -175,8 +175,8 @@ Item = tuple[str, str, DeliveryRequest]
 """A request with its project and account."""
 
 
-class LockTimedOut(Exception):
-    """Replaces psycopg's error for an expected lock timeout, which the pool would report as an outage."""
+class _GroupBlocked(Exception):
+    """A group timed out on a lock. This replaces psycopg's error, which the pool would report as an outage."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -230,7 +230,7 @@ class Outbox:
             try:
                 return await self.enqueue_in(connection, tenant, items, GROUP_BUDGET_S, GROUP_LOCK_TIMEOUT)
             except LockNotAvailable:
-                raise LockTimedOut from None
+                raise _GroupBlocked from None
 
         try:
             results = await self.database.transact(enqueue, tenant=tenant)

@@ -297,7 +297,7 @@ _TOO_LATE: LiteralString = """
 # waits longer proves that the clock was ahead. Only such rows are in the scanned index range, so backlogs cost nothing.
 INFER_CLOCK: LiteralString = """
 WITH page AS MATERIALIZED (
-    SELECT tenant, project, stream, mode FROM destinations
+    SELECT tenant, stream, mode FROM destinations
     WHERE (tenant, stream) > (%(tenant)s, %(stream)s) ORDER BY tenant, stream LIMIT %(limit)s
 ), active AS MATERIALIZED (
     SELECT * FROM page WHERE (SELECT true FROM fences WHERE fences.tenant = page.tenant) IS NULL
@@ -315,10 +315,9 @@ WITH page AS MATERIALIZED (
     UNION ALL
     SELECT (
         SELECT i.due_at - interval '6 min' FROM intents i
-        WHERE i.tenant = t.tenant AND i.project = t.project AND i.code IS NOT NULL
-          AND i.due_at > now() + '6 min' AND i.due_at < 'infinity'
+        WHERE i.tenant = t.tenant AND i.code IS NOT NULL AND i.due_at > now() + '6 min' AND i.due_at < 'infinity'
         ORDER BY i.due_at LIMIT 1
-    ) FROM (SELECT DISTINCT tenant, project FROM active) AS t
+    ) FROM (SELECT DISTINCT tenant FROM active) AS t
 ), recorded AS (
     UPDATE timelines SET seen_at = r.at FROM (SELECT max(at) AS at FROM reached) AS r
     WHERE timeline = (SELECT max(timeline) FROM timelines) AND r.at > greatest(seen_at, clock_timestamp())

@@ -1,20 +1,19 @@
 """The outbox relay: turns the intents that applications committed into deliveries (protocol section 7, "Enqueueing").
 
-A transaction locks up to 100 intents of one project, enqueues and deletes them. An intent
+In each round a tenant gets one transaction, which locks up to 100 intents, enqueues and deletes them. An intent
 that cannot be enqueued is retried with backoff. If a retry cannot help, the intent stays until it is cancelled.
 On an ordered destination, later intents wait behind a refused intent, unless that intent itself is at fault.
 They have no due time and cost nothing. Every 2 seconds the relay wakes the first waiting intent of a destination.
 When that intent no longer blocks, the relay wakes the next ones.
 
-The relay also signs broadcasts, in rounds of their own. In both kinds of round, tenants share the time, and a
-tenant's projects take turns.
+The relay also signs broadcasts, in rounds of their own. In both kinds of round, tenants share the time.
 """
 
 import asyncio
 import math
 import random
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, LiteralString
@@ -24,18 +23,19 @@ import msgspec
 import psycopg
 import structlog
 from msgspec import Struct
-from psycopg.errors import LockNotAvailable, QueryCanceled
+from psycopg.errors import QueryCanceled
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
-from postseal.database.pool import TIMEOUTS, Database, is_persistent
-from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, STATEMENT_TIMEOUT, Connection
+from postseal.database.pool import Database, is_persistent
+from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
-from postseal.delivery.enqueue import GROUP_LOCK_TIMEOUT, MAX_ENQUEUED, DeliveryRequest, Enqueued, LockTimedOut, Outbox
+from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
 from postseal.delivery.pending import execute_indexed
-from postseal.errors import Unavailable
+from postseal.delivery.store import find_locked
+from postseal.errors import DatabaseBusy, Unavailable
 from postseal.limits import Cache, pause_if_busy
-from postseal.logs import logging_errors
+from postseal.logs import cause_of, logging_errors
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode, gives_up
 from postseal.tasks import wait_until_set
 from postseal.wire.payload import describe_excess, describe_reserved
@@ -46,14 +46,14 @@ SIGNING_BUDGET_S: Final = 1.0
 """Per transaction. It must be below the 2 seconds that a concurrent enqueue waits for a destination's lock."""
 SLACK_S: Final = 0.1
 """A tenant may be this far ahead of its share of time before it skips a round."""
-TURN_S: Final = 0.1
-"""After this time, a tenant's remaining projects wait for the next round."""
 MAX_SKIP_S: Final = 10.0
 """The longest that a tenant skips rounds. Among 1,000 tenants, one stalled transaction would otherwise cost minutes."""
 TENANTS_PER_PAGE: Final = 1000
 SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
 BROADCAST_RETRY_S: Final = 5.0
+SKIP_LOCKED_FOR_S: Final = 10.0
+"""After a timeout, batches omit the project of a destination that is still locked. After this time they wait again."""
 WAKE_EVERY_S: Final = 2.0
 MAX_WOKEN_DESTINATIONS: Final = 100
 """Per tenant and pass. This bounds the cost of a tenant with many blocked destinations."""
@@ -71,6 +71,7 @@ class WaitingIntent(Struct, frozen=True, gc=False):
     """A due intent that this transaction has locked. `data` is unvalidated JSON text of at most 512 KiB."""
 
     delivery: UUID
+    project: str
     destination: str
     idempotency_key: str
     data: str
@@ -105,18 +106,16 @@ class RefusedIntent(Struct, frozen=True, gc=False):
 class _Rounds:
     """Shares time among tenants whose transactions differ in cost.
 
-    After its turn, a tenant skips rounds until each other tenant could have had as much time, but for at most
+    After a transaction, a tenant skips rounds until each other tenant could have had as much time, but for at most
     MAX_SKIP_S. It skips no round in which the others achieve nothing.
     """
 
-    def __init__(self, concurrency: int, serve: Callable[[str, str], Awaitable[int]]) -> None:
+    def __init__(self, concurrency: int) -> None:
         self._concurrency = concurrency
-        self._serve = serve
-        self._last_projects = Cache[str, str](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
         self._ready_s: dict[str, float] = {}
 
-    async def run(self, tenants: Mapping[str, Collection[str]], stop: asyncio.Event) -> int:
-        """Give each tenant at most one turn for its projects, and return the sum of the results of `serve`."""
+    async def run(self, tenants: Collection[str], serve: Callable[[str], Awaitable[int]], stop: asyncio.Event) -> int:
+        """Call `serve` at most once for each tenant, and return the sum of the results."""
         self._ready_s = {tenant: self._ready_s.get(tenant, -math.inf) for tenant in tenants}
         count, waiting = 0, dict(self._ready_s)
 
@@ -125,7 +124,7 @@ class _Rounds:
             while not stop.is_set() and (tenant := next(shared, None)):
                 del waiting[tenant]
                 started_s = time.monotonic()
-                served = await self.run_turn(tenant, tenants[tenant])
+                served = await serve(tenant)
                 count += served
                 self._ready_s[tenant] = started_s + min((time.monotonic() - started_s) * len(tenants), MAX_SKIP_S)
 
@@ -133,17 +132,6 @@ class _Rounds:
             until_s = max(time.monotonic(), min(waiting.values())) + SLACK_S
             ready = iter([tenant for tenant, ready_s in waiting.items() if ready_s <= until_s])
             await asyncio.gather(*(serve_each(ready) for _ in range(self._concurrency)))
-        return count
-
-    async def run_turn(self, tenant: str, projects: Collection[str]) -> int:
-        """Serve each project at most once, starting after the project that ended the tenant's previous turn."""
-        count, last, started_s = 0, self._last_projects.peek(tenant) or "", time.monotonic()
-        for project in sorted(projects, key=lambda project: (project <= last, project)):
-            self._last_projects.put(tenant, project)
-            count += await self._serve(tenant, project)
-            # A turn without a result may take longer, because the relay sleeps after an empty round.
-            if time.monotonic() - started_s >= (TURN_S if count else SIGNING_BUDGET_S):
-                break
         return count
 
 
@@ -167,12 +155,13 @@ class Relay:
         self._poll_s = poll_s
         self._on_commit = on_commit
         self._slow_tenants: set[str] = set()  # Their search times out, so a separate loop serves them.
-        self._locked_projects: set[tuple[str, str]] = set()  # The same loop waits for their destinations.
         self._failed_tenants = Cache[str, bool](entries=10_000, ttl_s=BROADCAST_RETRY_S, clock=time.monotonic)
+        # By tenant, the project and name of each destination that may have caused a timeout.
+        self._suspects = Cache[str, set[tuple[str, str]]](entries=10_000, ttl_s=SKIP_LOCKED_FOR_S, clock=time.monotonic)
         self._last_streams = Cache[tuple[str, str], int](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
         self._last_woken = Cache[str, tuple[str, str]](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
-        self._intent_rounds = _Rounds(CONCURRENCY, self._serve)
-        self._broadcast_rounds = _Rounds(1, self._sign_broadcasts)
+        self._first_projects = Cache[str, int](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
+        self._intent_rounds, self._broadcast_rounds = _Rounds(CONCURRENCY), _Rounds(1)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set, polling at least every `poll_s` when idle. Errors are logged and retried."""
@@ -190,7 +179,7 @@ class Relay:
                     await self.wake_blocked(stop)
                 await wait_until_set(stop, WAKE_EVERY_S)
 
-        await asyncio.gather(repeat(self.once), repeat(self._serve_slow), repeat(self.serve_broadcasts), wake())
+        await asyncio.gather(repeat(self.once), repeat(self._serve_slow_tenants), repeat(self.serve_broadcasts), wake())
 
     async def wake_blocked(self, stop: asyncio.Event | None = None) -> None:
         """Make the first intent of blocked destinations due. A tenant's destinations take turns. Raises Unavailable."""
@@ -212,119 +201,107 @@ class Relay:
         """
         listed = await self._database.transact(broadcast_queue.list_projects, tenant=None)
         due = {tenant: projects for tenant, projects in listed if not self._failed_tenants.peek(tenant)}
-        return await self._broadcast_rounds.run(due, stop or asyncio.Event())
 
-    async def _sign_broadcasts(self, tenant: str, project: str) -> int:
-        if self._failed_tenants.peek(tenant):
+        async def serve(tenant: str) -> int:
+            try:
+                if self._outbox.gate.is_disk_low():
+                    raise Unavailable("the database's disk is low: free some space, or cancel the broadcast")
+                await self._outbox.gate.refresh(self._database)
+                projects = due[tenant]
+                first = (self._first_projects.peek(tenant) or 0) % len(projects)
+                self._first_projects.put(tenant, first + 1)
+                for project in projects[first:] + projects[:first]:
+                    after = self._last_streams.peek((tenant, project)) or 0
+                    if streams := await self._outbox.relay_broadcasts(tenant, project, after):
+                        self._last_streams.put((tenant, project), max(streams))
+                        return len(streams)
+            except Exception as error:  # noqa: BLE001 - one tenant's error must not block the other tenants
+                self._failed_tenants.put(tenant, value=True)
+                _log.warning("broadcast_not_enqueued", tenant=tenant, **cause_of(error))
             return 0
-        with logging_errors("broadcast_not_enqueued", tenant=tenant):
-            if self._outbox.gate.is_disk_low():
-                raise Unavailable("the database's disk is low: free some space, or cancel the broadcast")
-            await self._outbox.gate.refresh(self._database)
-            after = self._last_streams.peek((tenant, project)) or 0
-            if streams := await self._outbox.relay_broadcasts(tenant, project, after):
-                self._last_streams.put((tenant, project), max(streams))
-            return len(streams)
-        self._failed_tenants.put(tenant, value=True)
-        return 0
+
+        return await self._broadcast_rounds.run(due, serve, stop or asyncio.Event())
 
     async def once(self, stop: asyncio.Event | None = None) -> int:
         """Run one round and return the number of intents enqueued, refused or postponed. Raises Unavailable."""
         stop = stop or asyncio.Event()
-        due, after = dict[str, list[str]](), ""
+        due, after = list[str](), ""
 
         async def next_page(connection: Connection) -> list[str]:
             return [tenant async for (tenant,) in await connection.execute(ACTIVE_TENANTS, [after, TENANTS_PER_PAGE])]
 
         while not stop.is_set() and (page := await self._database.transact(next_page, tenant=None)):
-            due |= await self._search([tenant for tenant in page if tenant not in self._slow_tenants])
+            due += await self._search([tenant for tenant in page if tenant not in self._slow_tenants])
             if len(page) < TENANTS_PER_PAGE:
                 break
             after = page[-1]
-        return await self._intent_rounds.run(due, stop)
+        return await self._intent_rounds.run(due, self._serve, stop)
 
-    async def _search(self, tenants: list[str], time_limit: str | None = None) -> dict[str, list[str]]:
-        """Return the projects to serve, by tenant. After a timeout, bisect the list to find the slow tenant."""
+    async def _search(self, tenants: list[str]) -> list[str]:
+        """Return the tenants with due intents. After a timeout, bisect the list to find the slow tenant."""
         if not tenants:
-            return {}
+            return []
         with suppress(SearchTooLong):
-            find = partial(find_due_projects, tenants=tenants, time_limit=time_limit or f"{SEARCH_TIMEOUT_S}s")
-            due: dict[str, list[str]] = {}
-            for tenant, project in await self._database.transact(find, tenant=None):
-                if (tenant, project) not in self._locked_projects:
-                    due.setdefault(tenant, []).append(project)
-            return due
-        if time_limit:
-            _log.warning("intents_not_read", tenant=tenants[0], why=TIMEOUTS[QueryCanceled.sqlstate])
+            return await self._database.transact(
+                lambda connection: tenants_with_intents(connection, tenants), tenant=None
+            )
         if len(tenants) == 1:
             self._slow_tenants.update(tenants)
-            return {}
+            return []
         middle = len(tenants) // 2
-        return await self._search(tenants[:middle]) | await self._search(tenants[middle:])
+        return await self._search(tenants[:middle]) + await self._search(tenants[middle:])
 
-    async def _serve_slow(self, stop: asyncio.Event) -> int:
-        """Serve the projects and tenants that would hold up a round."""
+    async def _serve_slow_tenants(self, stop: asyncio.Event) -> int:
         count = 0
-        for tenant, project in sorted(self._locked_projects):
-            if not stop.is_set():
-                count += await self._serve(tenant, project)
         for tenant in sorted(self._slow_tenants):
+            started_s = time.monotonic()
+            count += await self._serve(tenant)
+            elapsed_s = time.monotonic() - started_s
+            if elapsed_s < SEARCH_TIMEOUT_S / 2:
+                self._slow_tenants.discard(tenant)
+            await wait_until_set(stop, elapsed_s)  # Slow tenants get at most half of one connection's time.
             if stop.is_set():
                 break
-            started_s = time.monotonic()
-            due = await self._search([tenant], STATEMENT_TIMEOUT)
-            if time.monotonic() - started_s < SEARCH_TIMEOUT_S / 2:
-                self._slow_tenants.discard(tenant)
-            count += await self._intent_rounds.run_turn(tenant, due.get(tenant, ()))
-            await wait_until_set(stop, time.monotonic() - started_s)  # They get at most half of one connection's time.
         return count
 
-    async def _serve(self, tenant: str, project: str) -> int:
-        count = 0
-        with logging_errors("intents_not_enqueued", tenant=tenant, project=project):
+    async def _serve(self, tenant: str) -> int:
+        with logging_errors("intents_not_enqueued", tenant=tenant):
             await self._outbox.gate.refresh(self._database)
-            try:
-                count = 0 if self._outbox.gate.find_blocker() else await self._relay(tenant, project)
-            except LockTimedOut:
-                if (tenant, project) in self._locked_projects:
-                    why = TIMEOUTS[LockNotAvailable.sqlstate]
-                    _log.warning("intents_not_enqueued", tenant=tenant, project=project, why=why)
-                self._locked_projects.add((tenant, project))
-                return 0
-        self._locked_projects.discard((tenant, project))
-        return count
+            if not self._outbox.gate.find_blocker():
+                return await self._relay(tenant)
+        return 0
 
-    async def _relay(self, tenant: str, project: str, only: UUID | None = None) -> int:
+    async def _relay(self, tenant: str, only: UUID | None = None) -> int:
         """Commit one batch, or `only` one intent. If the database rejects a value, retry each intent separately."""
         intents: list[WaitingIntent] = []
         blocked: set[UUID] = set()
+        locked = await self._find_locked(tenant)
 
         async def publish(connection: Connection) -> tuple[int, list[RefusedIntent]]:
             nonlocal intents, blocked
-            intents = await take_intents(connection, tenant, project, only=only)
+            intents = await take_intents(connection, tenant, only=only, skipped=[project for project, _ in locked])
             blocked = await postpone_blocked(connection, tenant, [intent.delivery for intent in intents])
-            ready = [each for each in intents if each.delivery not in blocked]
-            try:
-                return await self._publish(connection, tenant, project, ready)
-            except LockNotAvailable:
-                raise LockTimedOut from None
+            return await self._publish(connection, tenant, [each for each in intents if each.delivery not in blocked])
 
         async def refuse(connection: Connection) -> list[RefusedIntent]:
             detail = "data, or another column, has a value that the database cannot store, such as \\u0000"
-            taken = await take_intents(connection, tenant, project, only=only)
+            taken = await take_intents(connection, tenant, only=only)
             refused = [each.refuse(EnqueueCode.PAYLOAD_INVALID, detail) for each in taken]
             await refuse_intents(connection, tenant, refused)
             return refused
 
         try:
             enqueued, refused = await self._database.transact(publish, tenant=tenant)
+        except DatabaseBusy:
+            self._suspects.put(tenant, locked | {(each.project, each.destination) for each in intents})
+            raise
         except (psycopg.DataError, psycopg.IntegrityError) as error:
             if is_persistent(error):
                 raise
             if only is None:
                 count = 0
                 # Stop at an intent that another relay has taken, because the next intent would overtake it.
-                while count < len(intents) and await self._relay(tenant, project, intents[count].delivery):
+                while count < len(intents) and await self._relay(tenant, intents[count].delivery):
                     count += 1
                 return count
             enqueued, refused = 0, await self._database.transact(refuse, tenant=tenant)
@@ -338,8 +315,13 @@ class Relay:
                 _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
         return enqueued + len(refused) + len(blocked)
 
+    async def _find_locked(self, tenant: str) -> set[tuple[str, str]]:
+        if not (suspects := self._suspects.peek(tenant)):
+            return set()
+        return await self._database.transact(partial(find_locked, tenant=tenant, names=suspects), tenant=tenant)
+
     async def _publish(
-        self, connection: Connection, tenant: str, project: str, intents: Sequence[WaitingIntent]
+        self, connection: Connection, tenant: str, intents: Sequence[WaitingIntent]
     ) -> tuple[int, list[RefusedIntent]]:
         """Enqueue or refuse locked intents. Intents beyond the signing budget stay due."""
         enqueued: list[UUID] = []
@@ -367,9 +349,8 @@ class Relay:
                 expires_at_ms=intent.expires_at_ms,
                 delivery=intent.delivery,
             )
-        items = [(project, f"login:{intent.login}", request) for intent, request in requests.items()]
-        wait = LOCK_TIMEOUT if (tenant, project) in self._locked_projects else GROUP_LOCK_TIMEOUT
-        results = await self._outbox.enqueue_in(connection, tenant, items, SIGNING_BUDGET_S, wait) if items else []
+        items = [(intent.project, f"login:{intent.login}", request) for intent, request in requests.items()]
+        results = await self._outbox.enqueue_in(connection, tenant, items, budget_s=SIGNING_BUDGET_S) if items else []
         for intent, result in zip(requests, results, strict=True):
             if isinstance(result, Enqueued):
                 enqueued.append(intent.delivery)  # For a repeated key, `result` has the original delivery's id.
@@ -380,7 +361,9 @@ class Relay:
         if enqueued:
             await drop_intents(connection, tenant, enqueued)
         blocking = {each.delivery for each in refused if each.code not in MAX_TRIES}
-        if names := {(project, each.destination) for each in intents if each.code and each.delivery not in blocking}:
+        if names := {
+            (each.project, each.destination) for each in intents if each.code and each.delivery not in blocking
+        }:
             await wake_intents(connection, tenant, names, MAX_WOKEN_FOLLOWERS)
         return len(enqueued), refused
 
@@ -394,76 +377,93 @@ ACTIVE_TENANTS: LiteralString = """
 SELECT tenant FROM tenants WHERE tenant > %s AND tenant NOT IN (SELECT tenant FROM fences) ORDER BY tenant LIMIT %s
 """
 
-# Uncommitted rows, and deleted rows that an old snapshot can still see, keep their index entries. The search for a
-# project's first due intent must skip all of them, which can take seconds.
 # Each step jumps to the next project, so the size of a project's backlog does not matter.
-DUE_PROJECTS: LiteralString = """
-WITH RECURSIVE fresh (tenant, project) AS (
-    SELECT unnest(%(tenants)s::text[]), '' COLLATE "C"
+PROJECTS_WITH_NEW_INTENTS: LiteralString = """
+WITH RECURSIVE found (project) AS (
+    SELECT '' COLLATE "C"
     UNION ALL
-    SELECT p.tenant, i.* FROM fresh p CROSS JOIN LATERAL (
-        SELECT project FROM intents WHERE tenant = p.tenant AND project > p.project AND code IS NULL
+    SELECT i.project FROM found CROSS JOIN LATERAL (
+        SELECT project FROM intents WHERE tenant = {tenant} AND project > found.project AND code IS NULL
         ORDER BY project, number LIMIT 1
     ) AS i
-), again (tenant, project, is_due) AS (
-    SELECT unnest(%(tenants)s::text[]), '' COLLATE "C", false
-    UNION ALL
-    SELECT p.tenant, i.project, i.due_at <= statement_timestamp() FROM again p CROSS JOIN LATERAL (
-        SELECT project, due_at FROM intents WHERE tenant = p.tenant AND project > p.project AND code IS NOT NULL
-        ORDER BY project, due_at LIMIT 1
-    ) AS i
 )
-SELECT tenant, project FROM fresh WHERE project <> '' UNION SELECT tenant, project FROM again WHERE is_due ORDER BY 1
+SELECT project FROM found OFFSET 1
 """
+
+# Uncommitted rows, and deleted rows that an old snapshot can still see, keep their index entries. The search for a
+# project's first intent must skip all of them, which can take seconds. This query visits every project, as a batch
+# does, so that it times out for a tenant whose batches would be slow.
+TENANTS_WITH_INTENTS: LiteralString = """
+SELECT t.tenant
+FROM unnest(%(tenants)s::text[]) AS t (tenant)
+CROSS JOIN LATERAL (
+    SELECT FROM ({projects}) AS listed HAVING count(*) > 0
+    UNION ALL
+    (
+        SELECT FROM intents i WHERE i.tenant = t.tenant AND i.code IS NOT NULL AND i.due_at <= statement_timestamp()
+        ORDER BY i.tenant, i.due_at LIMIT 1
+    )
+    LIMIT 1
+) AS due
+""".replace("{projects}", PROJECTS_WITH_NEW_INTENTS.format(tenant="t.tenant"))
 
 
 class SearchTooLong(Exception):
-    """The search for due intents exceeded its time limit and aborted the transaction."""
+    """The search for due intents exceeded SEARCH_TIMEOUT_S and aborted the transaction."""
 
 
-async def find_due_projects(connection: Connection, tenants: Sequence[str], time_limit: str) -> list[tuple[str, str]]:
-    """Return each tenant and project that has due intents. Raises SearchTooLong."""
+async def tenants_with_intents(connection: Connection, tenants: Sequence[str]) -> list[str]:
+    """Return the `tenants` that have due intents. Raises SearchTooLong."""
+    timeout = f"{SEARCH_TIMEOUT_S * 1000:.0f}ms"
     try:
-        await connection.execute(f"SELECT set_config('statement_timeout', %s, true), {SET_PLANS}", [time_limit])
-        return await (await connection.execute(DUE_PROJECTS, {"tenants": arrays.texts(tenants)})).fetchall()
+        await connection.execute(f"SELECT set_config('statement_timeout', %s, true), {SET_PLANS}", [timeout])
+        cursor = await connection.execute(TENANTS_WITH_INTENTS, {"tenants": arrays.texts(tenants)})
+        return [tenant for (tenant,) in await cursor.fetchall()]
     except QueryCanceled:
         raise SearchTooLong from None
 
 
 COLUMNS: LiteralString = """
-SELECT delivery, destination, idempotency_key, data::text, attempt_limit,
+SELECT delivery, project, destination, idempotency_key, data::text, attempt_limit,
        floor(extract(epoch FROM expires_at) * 1000)::bigint, login, tries, code
 """
 
-# New intents keep their order. The batch therefore ends before the first of the `oldest` that another relay has locked.
+# `oldest` has the first new intent of each project, then the second of each, and so on. Projects are in a random order,
+# because the batch may be too small for all of them.
+# A project's new intents keep their order. Its part therefore ends before the first that another relay has locked.
 TAKE_INTENTS: LiteralString = """
 WITH again AS MATERIALIZED (
     SELECT * FROM intents
-    WHERE tenant = %(tenant)s AND project = %(project)s AND code IS NOT NULL AND due_at <= statement_timestamp()
-    ORDER BY due_at, number LIMIT %(again)s FOR UPDATE SKIP LOCKED
+    WHERE tenant = %(tenant)s AND code IS NOT NULL AND due_at <= statement_timestamp()
+      AND project <> ALL (%(skipped)s::text[])
+    ORDER BY tenant, due_at, number LIMIT %(again)s FOR UPDATE SKIP LOCKED
+), chosen AS MATERIALIZED (
+    SELECT project, random() AS draw FROM ({projects}) AS listed WHERE project <> ALL (%(skipped)s::text[])
+    ORDER BY draw LIMIT %(limit)s
 ), oldest AS MATERIALIZED (
-    SELECT delivery, number FROM intents WHERE tenant = %(tenant)s AND project = %(project)s AND code IS NULL
-    ORDER BY number LIMIT %(limit)s - (SELECT count(*) FROM again)
-), locked AS MATERIALIZED (
-    SELECT * FROM intents
-    WHERE tenant = %(tenant)s AND project = %(project)s AND code IS NULL
-      AND number BETWEEN (SELECT min(number) FROM oldest) AND (SELECT max(number) FROM oldest)
-    ORDER BY number LIMIT (SELECT count(*) FROM oldest) FOR UPDATE SKIP LOCKED
-), fresh AS (
-    SELECT * FROM locked
-    WHERE number <= ALL (SELECT number FROM oldest WHERE delivery NOT IN (SELECT delivery FROM locked))
+    SELECT p.project, p.draw, i.delivery, row_number() OVER (PARTITION BY p.project ORDER BY i.number) AS place
+    FROM chosen p CROSS JOIN LATERAL (
+        SELECT delivery, number FROM intents WHERE tenant = %(tenant)s AND project = p.project AND code IS NULL
+        ORDER BY number LIMIT %(limit)s + 1 - (SELECT count(*) FROM chosen)
+    ) AS i
+    ORDER BY place, draw LIMIT %(limit)s - (SELECT count(*) FROM again)
+), fresh AS MATERIALIZED (
+    SELECT i.*, sum(octet_length(data::text)) OVER (ORDER BY place, draw ROWS UNBOUNDED PRECEDING) AS total_bytes,
+           every(i.delivery IS NOT NULL AND i.code IS NULL) OVER (PARTITION BY o.project ORDER BY place) AS is_in_order
+    FROM oldest o LEFT JOIN LATERAL (
+        SELECT * FROM intents WHERE tenant = %(tenant)s AND delivery BETWEEN o.delivery AND o.delivery
+        ORDER BY delivery LIMIT 1 FOR UPDATE SKIP LOCKED
+    ) AS i ON true
 )
 {columns}
 FROM (
-    SELECT *, sum(octet_length(data::text)) OVER before AS bytes_before, %(max_bytes)s / 2 AS max_bytes FROM again
-    WINDOW before AS (ORDER BY due_at, number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
+    SELECT *, %(max_bytes)s AS max_bytes FROM fresh
     UNION ALL
-    SELECT *, sum(octet_length(data::text)) OVER before, %(max_bytes)s FROM fresh
-    WINDOW before AS (ORDER BY number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
+    SELECT *, sum(octet_length(data::text)) OVER (ORDER BY due_at, number), true, %(max_bytes)s / 2 FROM again
 ) AS sized
-WHERE coalesce(bytes_before, 0) < max_bytes
-ORDER BY number
-""".replace("{columns}", COLUMNS)
+WHERE is_in_order AND total_bytes - octet_length(data::text) < max_bytes
+ORDER BY row_number() OVER (PARTITION BY project ORDER BY number), number
+""".replace("{columns}", COLUMNS).replace("{projects}", PROJECTS_WITH_NEW_INTENTS.format(tenant="%(tenant)s"))
 
 TAKE_INTENT: LiteralString = """
 {columns}
@@ -475,14 +475,20 @@ ORDER BY delivery LIMIT 1 FOR UPDATE SKIP LOCKED
 
 
 async def take_intents(
-    connection: Connection, tenant: str, project: str, *, limit: int = MAX_ENQUEUED, only: UUID | None = None
+    connection: Connection,
+    tenant: str,
+    *,
+    limit: int = MAX_ENQUEUED,
+    only: UUID | None = None,
+    skipped: Sequence[str] = (),
 ) -> list[WaitingIntent]:
-    """Lock up to `limit` due intents of a project, oldest first, or `only` one of them. Never waits for a lock.
+    """Lock up to `limit` due intents, or `only` one of them. Never waits for a lock.
 
+    The projects that are not `skipped` share the batch equally, and each project's oldest intents come first.
     Retries fill at most half of `limit` and have their own size limit, so that they cannot starve new intents.
     """
     limits = {"limit": limit, "again": limit // 2, "max_bytes": BATCH_BYTES}
-    parameters = {"tenant": tenant, "project": project, "delivery": only, **limits}
+    parameters = {"tenant": tenant, "skipped": arrays.texts(skipped), "delivery": only, **limits}
     cursor = await execute_indexed(connection, TAKE_INTENTS if only is None else TAKE_INTENT, parameters)
     return [WaitingIntent(*row) for row in await cursor.fetchall()]
 

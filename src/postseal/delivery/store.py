@@ -108,7 +108,7 @@ class Found(Struct, frozen=True):
 # Here and below, `BETWEEN x AND x` with `ORDER BY … LIMIT 1` makes the planner probe the intended index even when the
 # statistics are stale. A name never moves to another stream, so it can be resolved before the lock is taken.
 NAMED: LiteralString = """
-    SELECT d.tenant, d.stream
+    SELECT d.tenant, d.stream, w.project, w.name
     FROM unnest(%(tenants)s::text[], %(projects)s::text[], %(names)s::text[]) AS w (tenant, project, name)
     CROSS JOIN LATERAL (
         SELECT d.tenant, d.stream FROM destinations d
@@ -154,6 +154,30 @@ _LOCK_AND_READ = [
 ]
 
 
+FIND_LOCKED: LiteralString = """
+WITH named AS MATERIALIZED ({named})
+SELECT n.project, n.name FROM named n
+WHERE (
+    SELECT true FROM destinations d WHERE d.tenant = n.tenant AND d.stream BETWEEN n.stream AND n.stream
+    ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
+) IS NULL
+""".replace("{named}", NAMED)
+
+
+async def find_locked(connection: Connection, tenant: str, names: Collection[tuple[str, str]]) -> set[tuple[str, str]]:
+    """Return the destinations that are locked elsewhere. This locks the others, so give it its own transaction."""
+    await connection.execute(f"SELECT {SET_PLANS}")
+    return set(await (await connection.execute(FIND_LOCKED, _pack_names(tenant, names))).fetchall())
+
+
+def _pack_names(tenant: str, names: Collection[tuple[str, str]]) -> dict[str, bytes]:
+    return {
+        "tenants": arrays.repeated(tenant, len(names)),
+        "projects": arrays.texts([project for project, _ in names]),
+        "names": arrays.texts([name for _, name in names]),
+    }
+
+
 async def lock_destinations(
     connection: Connection, tenant: str, names: Collection[tuple[str, str]], lock_timeout: str = LOCK_TIMEOUT
 ) -> Locked:
@@ -162,13 +186,7 @@ async def lock_destinations(
     After a restore or failover, a destination first skips the sequences that its receiver may have seen.
     Call `finish_appending` before the commit.
     """
-    parameters = {
-        "tenant": tenant.encode(),
-        "lock_timeout": lock_timeout.encode(),
-        "tenants": arrays.repeated(tenant, len(names)),
-        "projects": arrays.texts([project for project, _ in names]),
-        "names": arrays.texts([name for _, name in names]),
-    }
+    parameters = {"tenant": tenant.encode(), "lock_timeout": lock_timeout.encode(), **_pack_names(tenant, names)}
     seen = seen_positions()
     results = await exchange(connection, [statement(**parameters) for statement in _LOCK_AND_READ])
     _, rows, health, [(now_ms,)], keys, unfinished, [newest] = (result.rows for result in results)

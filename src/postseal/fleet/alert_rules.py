@@ -144,13 +144,14 @@ SELECT d.project, 'destination/' || d.destination,
 """.replace("{destinations}", PUSH_DESTINATIONS)
 # Without a worker the intents pile up, so only the oldest are read.
 INTENTS_STALLED: LiteralString = """
-SELECT project, 'intents', 'are overdue for signing: start `postseal worker`, or read its log'
-FROM unnest(%(scope)s::text[]) AS scope (project) CROSS JOIN LATERAL (
-    (SELECT due_at FROM intents WHERE tenant = %(tenant)s AND project = scope.project AND code IS NULL
-     ORDER BY number LIMIT %(limit)s)
+SELECT project, 'intents', 'are overdue for signing: start `postseal worker`, or read its log' FROM (
+    SELECT project, due_at FROM unnest(%(scope)s::text[]) AS scope (project) CROSS JOIN LATERAL (
+        SELECT due_at FROM intents WHERE tenant = %(tenant)s AND project = scope.project AND code IS NULL
+        ORDER BY number LIMIT %(limit)s
+    ) AS fresh
     UNION ALL
-    (SELECT due_at FROM intents WHERE tenant = %(tenant)s AND project = scope.project AND code IS NOT NULL
-     ORDER BY due_at LIMIT 1)
+    (SELECT project, due_at FROM intents WHERE tenant = %(tenant)s AND code IS NOT NULL
+     ORDER BY due_at LIMIT %(limit)s)
 ) AS oldest
 WHERE due_at < now() - interval '15 minutes'
 """

@@ -550,7 +550,6 @@ async def test_a_backlog_does_not_hold_up_a_broadcast_to_another_device(
     max_destinations: int,
 ):
     monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_DESTINATIONS", max_destinations)
-    monkeypatch.setattr("postseal.delivery.relay.TURN_S", 0)
     monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_TARGETS", 1)
     for number in range(3):
         await send(outbox, f"command-{number}")

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import partial, partialmethod
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -208,11 +208,11 @@ async def test_isolating_a_rejected_intent_does_not_overtake_another_relay(
 ):
     first, *_ = [insert_intent(access, data=json.dumps(decision()), idempotency_key=key) for key in "abc"]
 
-    async def take(connection: Connection, tenant: str, project: str, only: UUID | None) -> list[WaitingIntent]:
+    async def take(connection: Connection, tenant: str, only: UUID | None, **_: object) -> list[WaitingIntent]:
         if only == first:
             owner.execute("BEGIN")
             owner.execute("SELECT FROM intents WHERE delivery = %s FOR UPDATE", [first])
-        return await take_intents(connection, tenant, project, only=only)
+        return await take_intents(connection, tenant, only=only)
 
     monkeypatch.setattr("postseal.delivery.relay.take_intents", take)
     with as_owner(access) as owner:
@@ -353,48 +353,59 @@ async def test_waiting_counts_neither_as_a_refusal_nor_towards_giving_up(
     assert waiting(access) == {head: ("payload_invalid", 1), follower: ("signing_key_missing", 1)}
 
 
-async def test_round_takes_at_most_100_intents_per_project(relay: Relay, application: Application, other: Destination):
+async def test_round_takes_at_most_100_intents_per_tenant(relay: Relay, application: Application, other: Destination):
     application.insert(*(new_intent() for _ in range(101)))
     assert (await relay.once(), other.highest()) == (101, 1)
     assert await relay.once() == 2
 
 
-@pytest.mark.parametrize("code", [None, "destination_full"])
-async def test_a_burst_in_one_project_does_not_delay_another(
-    relay: Relay, access: Access, destination: Destination, public_key: bytes, monkeypatch: pytest.MonkeyPatch,
-    code: str | None,
-):  # fmt: skip
-    monkeypatch.setattr("postseal.delivery.relay.take_intents", partial(take_intents, limit=2))
-    monkeypatch.setattr("postseal.delivery.relay.TURN_S", 0)
-    quiet = new_destination(access, project="gemini")
-    burst = [insert_intent(access, data=json.dumps(decision()), code=code) for _ in range(5)]
-    insert_intent(access, project="gemini", data=json.dumps(decision()), code=code)
-    await relay.once()
-    await relay.once()
-    assert quiet.highest() == 1
-    while await relay.once():
-        pass
-    assert [row.delivery for row in require_whole(destination, public_key)] == burst
-
-
-async def test_a_locked_destination_does_not_delay_another_project(
-    relay: Relay, access: Access, destination: Destination, public_key: bytes, monkeypatch: pytest.MonkeyPatch
+async def test_projects_share_a_batch_and_a_burst_fills_the_rest(
+    database: Database, access: Access, destination: Destination
 ):
-    for name in ("GROUP_LOCK_TIMEOUT", "LOCK_TIMEOUT"):
-        monkeypatch.setattr(f"postseal.delivery.relay.{name}", "1ms")
-    monkeypatch.setattr("postseal.delivery.relay._log", log := CapturingLogger())
+    new_destination(access, project="gemini")
+    burst = [insert_intent(access) for _ in range(9)]
+    later = [insert_intent(access, project="gemini") for _ in range(2)]
+
+    async def take() -> list[UUID]:
+        taken = await database.transact(partial(take_intents, tenant="acme", limit=6), tenant="acme")
+        return [intent.delivery for intent in taken]
+
+    assert await take() == [burst[0], later[0], burst[1], later[1], burst[2], burst[3]]
+    with as_owner(access) as owner, owner.transaction():  # Another relay's lock ends only that project's part.
+        owner.execute("SELECT FROM intents WHERE delivery = %s FOR UPDATE", [burst[1]])
+        assert await take() == [burst[0], *later]
+
+
+@pytest.mark.usefixtures("destination")
+@pytest.mark.parametrize(("limit", "max_bytes"), [(1, 1_000), (100, 1)])
+async def test_a_batch_with_room_for_one_project_favours_none(
+    database: Database, access: Access, monkeypatch: pytest.MonkeyPatch, limit: int, max_bytes: int
+):
+    monkeypatch.setattr("postseal.delivery.relay.BATCH_BYTES", max_bytes)
+    new_destination(access, project="gemini")
+    inserted = {(insert_intent(access, project=project),) for project in ("apollo", "gemini")}
+    take = partial(take_intents, tenant="acme", limit=limit)
+    batches = [await database.transact(take, tenant="acme") for _ in range(30)]
+    assert {tuple(intent.delivery for intent in batch) for batch in batches} == inserted
+
+
+@pytest.mark.parametrize("code", [None, "destination_full"])
+async def test_a_locked_destination_does_not_stop_another_project(
+    relay: Relay,
+    access: Access,
+    destination: Destination,
+    public_key: bytes,
+    monkeypatch: pytest.MonkeyPatch,
+    code: str | None,
+):
+    monkeypatch.setattr(Outbox, "enqueue_in", partialmethod(Outbox.enqueue_in, lock_timeout="1ms"))
     free = new_destination(access, project="gemini")
-    inserted = [insert_intent(access, data=json.dumps(decision())) for _ in range(2)]
+    inserted = [insert_intent(access, data=json.dumps(decision()), code=code) for _ in range(2)]
     insert_intent(access, project="gemini", data=json.dumps(decision()))
     with as_owner(access) as owner, owner.transaction():
         owner.execute("SELECT FROM destinations WHERE project = 'apollo' FOR UPDATE")
-        assert (await relay.once(), free.highest(), log.calls) == (1, 1, [])
-        assert await relay._serve_slow(asyncio.Event()) == 0
-        assert [call.args for call in log.calls] == [("intents_not_enqueued",)]
-    assert await relay.once() == 0  # Rounds no longer wait for the project.
-    assert await relay._serve_slow(asyncio.Event()) == 2
-    inserted.append(insert_intent(access, data=json.dumps(decision())))
-    assert await relay.once() == 1
+        assert (await relay.once(), await relay.once(), free.highest()) == (0, 1, 1)
+    assert await relay.once() == 2
     assert [row.delivery for row in require_whole(destination, public_key)] == inserted
 
 
@@ -427,11 +438,11 @@ async def test_a_batch_has_room_for_new_intents_and_ends_at_a_locked_one(databas
 
     async def take(connection: Connection) -> None:
         await drop_intents(connection, "zeta", new)
-        assert await take_intents(connection, "zeta", "apollo", only=new[1]) == []
-        assert await take_intents(connection, "acme", "apollo", only=new[2]) == []
-        taken = await take_intents(connection, "acme", "apollo", limit=2)
+        assert await take_intents(connection, "zeta", only=new[1]) == []
+        assert await take_intents(connection, "acme", only=new[2]) == []
+        taken = await take_intents(connection, "acme", limit=2)
         assert [intent.delivery for intent in taken] == retries[1:2] + new[:1]
-        taken = await take_intents(connection, "acme", "apollo")
+        taken = await take_intents(connection, "acme")
         assert [intent.delivery for intent in taken] == retries[1:] + new[:2]  # The last would overtake the locked one.
         assert "{}" not in repr(taken)
 
@@ -456,9 +467,7 @@ async def test_new_intents_keep_their_order_whatever_the_clock_showed(
     times = ("2099-01-03Z", "2099-01-01Z", "2020-01-02Z", "2020-01-01Z", "2099-01-02Z")
     inserted = [insert_intent(access, data=json.dumps(decision()), created_at=at, due_at=at) for at in times]
     for options in ({"only": inserted[0]}, {"limit": 1}):
-        taken = await database.transact(
-            partial(take_intents, tenant="acme", project="apollo", **options), tenant="acme"
-        )
+        taken = await database.transact(partial(take_intents, tenant="acme", **options), tenant="acme")
         assert [intent.delivery for intent in taken] == inserted[:1]
     assert await relay.once() == len(times)
     assert [row.delivery for row in require_whole(destination, public_key)] == inserted
@@ -521,16 +530,16 @@ async def test_tenants_share_the_relay_by_time(relay: Relay, monkeypatch: pytest
         used_s[tenant] += costs_s[tenant]
         return [1] if costs_s[tenant] else []
 
-    async def serve_intents(tenant: str, _project: str) -> int:
+    async def serve_intents(tenant: str) -> int:
         return len(await serve(tenant))
 
     monkeypatch.setattr("postseal.delivery.relay.time", Mock(monotonic=lambda: sum(used_s.values())))
     listed = [(tenant, ("apollo",)) for tenant in costs_s]
     monkeypatch.setattr(relay, "_database", Mock(transact=AsyncMock(return_value=listed)))
-    monkeypatch.setattr(relay, "_search", AsyncMock(return_value=dict(listed)))
+    monkeypatch.setattr(relay, "_search", AsyncMock(return_value=list(costs_s)))
     monkeypatch.setattr("postseal.delivery.relay.SLACK_S", 0)
     monkeypatch.setattr("postseal.delivery.relay.MAX_SKIP_S", 10_000)
-    monkeypatch.setattr(relay._intent_rounds, "_serve", serve_intents)
+    monkeypatch.setattr(relay, "_serve", serve_intents)
     monkeypatch.setattr(relay, "_outbox", Mock(relay_broadcasts=serve, gate=relay._outbox.gate))
     for _ in range(100):
         assert await (relay.once() if work == "intents" else relay.serve_broadcasts())
@@ -541,15 +550,15 @@ async def test_tenants_share_the_relay_by_time(relay: Relay, monkeypatch: pytest
 async def test_one_stall_costs_a_tenant_only_a_few_rounds(monkeypatch: pytest.MonkeyPatch):
     now_s, served = [0.0], list[str]()
 
-    async def serve(tenant: str, _project: str) -> int:
+    async def serve(tenant: str) -> int:
         now_s[0] += 0.005 if served else 5
         served.append(tenant)
         return 1
 
     monkeypatch.setattr("postseal.delivery.relay.time", Mock(monotonic=lambda: now_s[0]))
-    rounds = _Rounds(1, serve)
+    rounds = _Rounds(1)
     while now_s[0] < 20:
-        await rounds.run({f"tenant-{n}": ["apollo"] for n in range(1_000)}, asyncio.Event())
+        await rounds.run([f"tenant-{n}" for n in range(1_000)], serve, asyncio.Event())
     assert served.count("tenant-0") > 1
 
 
@@ -623,7 +632,7 @@ async def test_large_intents_are_relayed_in_batches_of_bounded_size(
         owner.execute("INSERT INTO kinds VALUES ('acme', 'acme.config', %s, 'x')", [json.dumps(infer_schema([data]))])
     for key in "1234567":
         insert_intent(access, data=json.dumps(data), idempotency_key=key)
-    assert [await relay._relay("acme", "apollo") for _ in range(3)] == [5, 2, 0]
+    assert [await relay._relay("acme") for _ in range(3)] == [5, 2, 0]
     with as_owner(access) as owner:
         rows = owner.execute("SELECT payload FROM payloads WHERE stream = %s", [destination.stream]).fetchall()
     assert [json.loads(payload)["data"] for (payload,) in rows] == [data] * 7

@@ -681,7 +681,7 @@ CREATE TABLE intents (
 );
 -- New intents and retries are read separately, so that retries cannot fill a batch.
 CREATE INDEX intents_fresh ON intents (tenant, project, number) WHERE code IS NULL;
-CREATE INDEX intents_again ON intents (tenant, project, due_at, number) WHERE code IS NOT NULL;
+CREATE INDEX intents_again ON intents (tenant, due_at, number) WHERE code IS NOT NULL;
 -- Finds the refused intents that hold back later intents for the same ordered destination.
 CREATE INDEX intents_blocking ON intents (tenant, project, destination, number)
     WHERE code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed');
