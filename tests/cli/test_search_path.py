@@ -3,6 +3,7 @@
 PostgreSQL prefers a function or operator with the exact argument types, even if the catalogue comes first in the path.
 """
 
+from dataclasses import replace
 from pathlib import Path
 
 import psycopg
@@ -11,7 +12,9 @@ from ran import Cli
 from running import on
 
 from postseal.database.access import Access, connect_at_startup
+from postseal.database.migrate import migrate
 from postseal.database.pool import connect
+from postseal.errors import StartupError
 
 OVERLOADS = (
     "pg_has_role(text, text)",
@@ -58,6 +61,23 @@ def test_commands_use_no_overload(
 def test_the_check_at_startup_uses_no_overload_behind_a_pooler(pooled: Access):
     plant_overloads(pooled)
     pooled.check()
+
+
+def test_the_owner_refuses_a_pooler_if_another_role_can_plant_overloads(pooled: Access):
+    plant_overloads(pooled)
+    with psycopg.connect(pooled.owner, autocommit=True) as owner:
+        owner.execute("GRANT CREATE ON SCHEMA public TO postseal_enqueue")
+    with pytest.raises(StartupError, match=r"schema public\. Connect to PostgreSQL directly"):
+        pooled.migrate()
+    pooled.check()
+    assert replace(pooled, owner=f"{pooled.owner} options='-c search_path=pg_catalog'").migrate() == []
+
+
+def test_a_migration_restores_the_search_path(empty: Access):
+    with connect_at_startup(empty.owner) as connection:
+        connection.execute("SET search_path = billing")
+        assert migrate(connection, empty.prefix, empty.passfile)
+        assert connection.execute("SHOW search_path").fetchone() == ("billing",)
 
 
 @pytest.mark.anyio

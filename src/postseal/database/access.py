@@ -40,6 +40,7 @@ from postseal.database.session import (
     explain_connect_error,
     is_password_refused,
     require_login,
+    require_safe_path,
     require_target,
 )
 from postseal.database.transaction import DATABASE_DEADLINE_S, IDLE_IN_TRANSACTION_TIMEOUT, Connection, within_deadline
@@ -221,6 +222,8 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
                 [row] = connection.execute(SET_UP, [connection.info.backend_pid])
                 require_target(conninfo, connection.info, set_up := SetUp.of(row))
                 require_login(conninfo, set_up.login)
+                if set_up.pid != connection.info.backend_pid:
+                    require_safe_path(conninfo, connection)
                 connection.execute("BEGIN").execute("ROLLBACK")  # A pooler in statement mode refuses this.
         except psycopg.OperationalError as error:
             exit_if_signalled()

@@ -19,7 +19,6 @@ from psycopg import sql
 
 from postseal.database.embedded import make_data_folder
 from postseal.database.pool import Part
-from postseal.database.session import CATALOG_PATH
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, SEARCH_PATH, SET_SEARCH_PATH, Connection
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, replace_private
@@ -243,6 +242,7 @@ def _lock(connection: psycopg.Connection) -> bool:
 
 def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) -> None:
     owner = f"{prefix}_owner"
+    [[path]] = connection.execute("SHOW search_path")  # RESET would bring `public` back.
     _execute(connection, "GRANT CREATE ON DATABASE {} TO {}", connection.info.dbname, owner)
     _execute(connection, "SET ROLE {}; SET search_path = " + SEARCH_PATH, owner)
     try:
@@ -257,7 +257,8 @@ def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) ->
             connection.execute("INSERT INTO schema_migrations VALUES (%s, %s)", [migration.version, migration.name])
     finally:
         if not connection.broken:
-            connection.execute(f"RESET ROLE; SET search_path = {CATALOG_PATH}; RESET lock_timeout")
+            connection.execute("RESET ROLE; RESET lock_timeout")
+            connection.execute("SELECT set_config('search_path', %s, false)", [path])
 
 
 def _build_index(connection: psycopg.Connection, name: str, statement: str) -> None:

@@ -27,7 +27,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal import names
 from postseal.database import arrays, timestamps
 from postseal.database.transaction import SET_SESSION, discard, is_discarded, within_deadline
-from postseal.errors import Unavailable
+from postseal.errors import StartupError, Unavailable
 from postseal.logs import logging_errors
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
@@ -222,6 +222,28 @@ def require_login(conninfo: str, login: str) -> None:
             f"the service's sessions run as {login!r} instead of {role!r}: "
             "remove `user=` from the database's entry in the pooler's configuration"
         )
+
+
+# Each call has the exact argument types, so this query is safe with any search path that begins with the catalogue.
+FIND_SHARED_SCHEMA: LiteralString = """
+SELECT nspname, rolname FROM pg_namespace n, pg_roles r
+WHERE nspname = ANY (current_schemas(false)) AND has_schema_privilege(r.oid, n.oid, 'CREATE')
+  AND rolname !~ '^pg_'::text AND NOT pg_has_role(r.oid, session_user, 'MEMBER')
+ORDER BY rolcanlogin DESC LIMIT 1
+"""
+
+
+def require_safe_path(conninfo: str, connection: psycopg.Connection) -> None:
+    """Raise StartupError if a pooler's session would let another role overload the functions that the owner calls.
+
+    The service's roles are exempt, because they set the search path in each transaction.
+    """
+    if not _find_roles_file(conninfo):
+        for schema, role in connection.execute(FIND_SHARED_SCHEMA):
+            raise StartupError(
+                f"Behind a connection pooler, this command could run functions that {role} creates in the schema "
+                f"{schema}. Connect to PostgreSQL directly, or set this login's search_path to pg_catalog."
+            )
 
 
 class Session(psycopg.AsyncConnection[TupleRow]):
