@@ -287,16 +287,19 @@ def test_a_change_of_all_tenants_skips_a_fenced_tenant(access: Access, operation
 
 
 LOCK_APOLLO = """
-CREATE FUNCTION pg_temp.fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE lock_not_available; END';
+CREATE SEQUENCE timeouts;
+CREATE FUNCTION pg_temp.fail() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+AS $$ BEGIN PERFORM nextval('timeouts'); RAISE lock_not_available; END $$;
 CREATE TRIGGER fail BEFORE INSERT ON audit_events FOR EACH ROW WHEN (new.project = 'apollo')
 EXECUTE FUNCTION pg_temp.fail()
 """
 
 
 @each_bulk_change
-def test_a_locked_project_is_named_and_does_not_stop_the_others(
+def test_a_locked_project_is_tried_once_is_named_and_does_not_stop_the_others(
     access: Access, operation: Operation[Any, Any], filters: Any, monkeypatch: pytest.MonkeyPatch
 ):
+    monkeypatch.setattr("postseal.delivery.pending.MAX_SCANNED", 1)  # Each destination has its own page.
     for project, name in (("apollo", "orders"), ("apollo", "refunds"), ("gemini", "orders")):
         orders = new_recipient(access, name, project=project)
         orders.kill()
@@ -306,10 +309,12 @@ def test_a_locked_project_is_named_and_does_not_stop_the_others(
     with as_owner(access) as owner:
         owner.execute("DELETE FROM audit_events")
         owner.execute(LOCK_APOLLO)
-        for limit, changed in ((1, []), (2, [("gemini",)])):
+        for limit, ending, changed in ((1, ", so any remaining projects were not tried", []), (2, "", [("gemini",)])):
+            owner.execute("ALTER SEQUENCE timeouts RESTART")
             monkeypatch.setattr("postseal.registry.operation.MAX_BUSY_PROJECTS", limit)
-            with pytest.raises(DatabaseBusy, match="in acme/apollo\nThe change may be partly done"):
+            with pytest.raises(DatabaseBusy, match=f"in acme/apollo{ending}\nThe change may be partly done"):
                 run_operation(access, operation, filters)
             assert owner.execute("SELECT project FROM audit_events").fetchall() == changed
-        owner.execute("DROP FUNCTION pg_temp.fail CASCADE")
+            assert owner.execute("SELECT last_value FROM timeouts").fetchone() == (1,)
+        owner.execute("DROP FUNCTION pg_temp.fail CASCADE; DROP SEQUENCE timeouts")
     assert sum(document_of(run_operation(access, operation, filters)).values()) == 2

@@ -277,6 +277,8 @@ async def _change_all(
         pages.setdefault((each.tenant, each.project, each.page), {})[each.stream] = each
     steps: list[Step] = []
     for (tenant, project, _), page in pages.items():
+        if operator.has_timed_out(tenant, project):
+            continue
         first, *others = (Span(each.stream, each.highest) for each in page.values())
         with operator.skip_if_blocked(tenant, project):
             transact = operator.for_tenant(tenant).transact

@@ -376,9 +376,13 @@ class Operator:
         narrowed.tenant_filter = tenant
         return narrowed
 
+    def has_timed_out(self, tenant: str, project: str) -> bool:
+        """Whether the running operation has found the project busy. Another attempt would probably wait again."""
+        return f"{tenant}/{project}" in self.busy_projects
+
     @contextmanager
     def skip_if_blocked(self, tenant: str, project: str) -> Generator[None]:
-        """Let a bulk change go on to the other projects if the block fails.
+        """Let a bulk change go on to the other projects if this project is busy or its tenant is fenced.
 
         A timeout fails the operation at its end. TenantFenced becomes a warning if the operator covers all tenants.
         """
@@ -387,7 +391,8 @@ class Operator:
         except DatabaseBusy:
             self.busy_projects.add(f"{tenant}/{project}")
             if len(self.busy_projects) == MAX_BUSY_PROJECTS:
-                raise _timed_out(self.busy_projects) from None
+                problem = _describe_timeouts(self.busy_projects)
+                raise DatabaseBusy(f"{problem}, so any remaining projects were not tried") from None
         except TenantFenced:
             if self.tenant_filter is not None:
                 raise
@@ -668,7 +673,7 @@ class Operation(Generic[In, Out]):
             try:
                 result = await self.function(operator, request)
                 if operator.busy_projects:
-                    raise _timed_out(operator.busy_projects)
+                    raise DatabaseBusy(_describe_timeouts(operator.busy_projects))
             except Unavailable as error:
                 if self.resumable:
                     error.add_note(PARTLY_DONE)
@@ -775,8 +780,8 @@ def out_of_scope() -> AdminError:
     return AdminError(Reason.NOT_FOUND, detail)
 
 
-def _timed_out(projects: Collection[str]) -> DatabaseBusy:
-    return DatabaseBusy(f"a lock or a busy database stopped the change in {', '.join(sorted(projects))}")
+def _describe_timeouts(projects: Collection[str]) -> str:
+    return f"a lock or a busy database stopped the change in {', '.join(sorted(projects))}"
 
 
 def _forbidden(alternative: str = "") -> Refused:
