@@ -536,10 +536,11 @@ def test_a_change_that_a_proxy_repeats_runs_once(cli: Cli, url: str, tenant: str
 
 
 @pytest.mark.parametrize("detail", ["timed out", f"timed out. {PARTLY_DONE}"])
-def test_a_failed_bulk_change_has_one_piece_of_advice(cli: Cli, monkeypatch: pytest.MonkeyPatch, detail: str) -> None:
+def test_a_failed_bulk_change_advises_a_repeat(cli: Cli, monkeypatch: pytest.MonkeyPatch, detail: str) -> None:
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
     refusal = answer("503 Service Unavailable", problem("unavailable", retryable=True, detail=detail))
     with listening(responding(refusal)) as port:
         why = cli("dead-letter", "dismiss", "--all", "--yes", "--url", f"http://127.0.0.1:{port}").why
     assert detail in why
-    assert ("check the state" in why) != (PARTLY_DONE in why)
+    assert "repeat the command to complete the change" in why
+    assert "check the state" not in why

@@ -514,6 +514,8 @@ class RemoteService:
     def run(self, warn: Warn, operation: AnyOperation, request: Request) -> Any:
         """Return the operation's result with all its pages. Raises like `send`."""
         request, if_unknown = _prepare_repeat(operation, request)
+        if operation.resumable:
+            if_unknown = "The outcome is unknown: repeat the command to complete the change"
         pager = Pager(operation, request)
         while pager.request is not None:
             path, values = _encode(operation, pager.request)
@@ -535,13 +537,12 @@ class RemoteService:
             raise AdminError(error.reason, error.detail or error.reason) from None
         except Unavailable as error:
             if not error.is_fenced:
-                needless = f" {OUTCOME_UNKNOWN}" if PARTLY_DONE in str(error) else ""
-                raise RemoteUnavailable(str(error).removesuffix(needless)) from None
+                raise RemoteUnavailable(str(error)) from None
             advice = "after a move, use the URL of the tenant's new cell"
             # The key matters if the move began between two transactions of the operation.
             if (document := arguments.get("document")) and (key := document.get("idempotencyKey")):
                 advice += f". Repeat the command only with --idempotency-key {key}"
-            if PARTLY_DONE in str(error):
+            if PARTLY_DONE in str(error):  # Only the service knows whether the change had begun.
                 advice += f". {PARTLY_DONE}"
             raise RemoteUnavailable(f"{TENANT_FENCED}: {advice}") from None
 

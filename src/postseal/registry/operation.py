@@ -57,7 +57,13 @@ ROWS_PER_STEP: Final = 1000
 MAX_BUSY_PROJECTS: Final = 5  # With a locked table, a bulk change would otherwise wait once for every project.
 NONCE_LIFETIME: Final = timedelta(hours=12)
 TENANT_SKIPPED: Final = "tenant {!r} was skipped because it is not active here: see `postseal tenant list`"
-CREDENTIAL_ENDED: Final = "the credential has just expired or was revoked: use a valid one"
+
+
+class CredentialEnded(Refused):
+    """The operator's credential expired or was revoked during an operation."""
+
+    def __init__(self) -> None:
+        super().__init__(Reason.UNAUTHENTICATED, "the credential has just expired or was revoked: use a valid one")
 
 
 class Request(Struct, rename="camel", forbid_unknown_fields=True):
@@ -452,7 +458,7 @@ class Operator:
             return
         cursor = await self.connection.execute(LOCK_CREDENTIAL, (self.credential_uuid, self.tenant_filter))
         if await cursor.fetchone() == (False,):
-            raise Refused(Reason.UNAUTHENTICATED, CREDENTIAL_ENDED)
+            raise CredentialEnded
 
     async def execute(self, query: LiteralString, request: Request | None = None, /, **values: Any) -> int:
         """Run a statement and return its row count.
@@ -678,8 +684,8 @@ class Operation(Generic[In, Out]):
                 if self.resumable:
                     error.add_note(PARTLY_DONE)
                 raise
-            except Refused as error:
-                if self.resumable and error.detail == CREDENTIAL_ENDED:
+            except CredentialEnded as error:
+                if self.resumable:
                     raise Refused(error.reason, f"{error.detail}. {PARTLY_DONE}") from None
                 raise
             return result
