@@ -771,16 +771,10 @@ async def test_the_time_after_a_turn_earns_no_rest(watched: Watched, monkeypatch
     monkeypatch.setattr(alerts, "time", clock := Mock(monotonic=lambda: 0.0))
     monkeypatch.setattr(alerts, "asyncio", Mock(wraps=asyncio, sleep=(sleep := AsyncMock())))
     monkeypatch.setattr(alerts, "REST_FACTOR", 4)
-
-    async def step() -> list[tuple[str, str, str, bool]]:
+    async with watched.evaluator()._take_turn() as turn:
         clock.monotonic = lambda: 1.0
-        return [("apollo", "device/sensor", "is silent", True)]
-
-    async def pause(_tenant: str) -> None:
-        clock.monotonic = lambda: 60.0
-
-    monkeypatch.setattr(alerts, "pause_if_busy", pause)
-    await watched.evaluator()._take_turn(step, "acme")
+    clock.monotonic = lambda: 60.0
+    await turn.rest()
     sleep.assert_awaited_once_with(4.0)
 
 

@@ -11,11 +11,11 @@ The webhook is an ordinary push destination. Feed entries are enqueued with idem
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from copy import copy
 from dataclasses import replace
-from typing import Annotated, Any, Final, Literal, LiteralString
+from typing import Annotated, Final, Literal, LiteralString
 
 import structlog
 from msgspec import Meta, Struct
@@ -89,6 +89,25 @@ class AlertEntry(Alert):
     position: int
     state: Literal["firing", "resolved"]
     resolved_at_ms: int | None
+
+
+class _Change(Struct):
+    project: str
+    subject: str
+    detail: str
+    is_firing: bool
+
+
+class _Turn(Struct):
+    """The outcome of one step of a tenant's evaluation."""
+
+    has_succeeded: bool = False
+    worked_s: float = 0.0
+
+    async def rest(self) -> None:
+        """Sleep if the turn was long."""
+        if self.worked_s >= SHORT_TURN_S:
+            await asyncio.sleep(self.worked_s * REST_FACTOR)
 
 
 class _Webhook(Struct):
@@ -250,9 +269,7 @@ class Evaluator:
         tenant = ""
         while True:
             async with self._turns:  # A process that is behind leaves the remaining tenants to other processes.
-                [tenant] = await self._operator.transact(
-                    Operator.fetch, str, CLAIM_TENANT, after=tenant, every_s=EVALUATE_EVERY_S
-                ) or [""]
+                tenant = await self._operator.transact(_claim_tenant, tenant)
             if not tenant:
                 return
             if tenant not in self._evaluations:
@@ -268,44 +285,43 @@ class Evaluator:
     async def _evaluate(self, tenant: str) -> None:
         operator = self._operator.for_tenant(tenant)
         failed_kinds = set[str]()
-        if not await self._take_turn(lambda: operator.transact(_observe_unclaimed), tenant, kind="no_progress"):
-            failed_kinds.add("no_progress")  # The rule will use outdated observations.
+
+        async with self._take_turn(tenant=tenant, kind=AlertKind.NO_PROGRESS) as turn:
+            await operator.transact(_observe_unclaimed)
+        if not turn.has_succeeded:  # The rule will use outdated observations.
+            failed_kinds.add(AlertKind.NO_PROGRESS.value)
+        await turn.rest()
+
         for rule in RULES:
-            if not await self._take_turn(
-                lambda rule=rule: operator.transact(self._apply, rule), tenant, kind=rule.kind
-            ):
+            changes: list[_Change] = []
+            async with self._take_turn(tenant=tenant, kind=rule.kind) as turn:
+                changes = await operator.transact(self._apply, rule)
+            if not turn.has_succeeded:
                 failed_kinds.add(rule.kind.value)
+            await _log_changes(tenant, rule.kind, changes)
+            await turn.rest()
+
         with logging_errors("alerts_not_evaluated", tenant=tenant):
             await self._push(operator)  # Enqueueing pauses while the tenant is busy, so it takes no turn.
 
-        async def finish() -> None:
+        async with self._take_turn(tenant=tenant) as turn:
             await operator.transact(Operator.execute, RECORD_FAILURES, kinds=sorted(failed_kinds))
             await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES, now_s=clock.unix_time())
             await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
+        await turn.rest()
 
-        await self._take_turn(finish, tenant)
-
-    async def _take_turn(self, step: Callable[[], Awaitable[list[Any] | None]], tenant: str, **fields: str) -> bool:
-        """Run `step` in a turn, log its error or its rows of ANNOUNCE, and return whether it has succeeded."""
-        changes, has_succeeded = None, False
+    @asynccontextmanager
+    async def _take_turn(self, **fields: str) -> AsyncGenerator[_Turn]:
+        """Wait for a turn, and record its outcome. An error is logged with `fields`, and is not raised."""
+        turn = _Turn()
         async with self._turns:
             started_s = time.monotonic()
-            with logging_errors("alerts_not_evaluated", tenant=tenant, **fields):
-                changes, has_succeeded = await step(), True
-            worked_s = time.monotonic() - started_s
-        for index, (project, subject, detail, is_firing) in enumerate(changes or []):
-            if index % LOG_LINES_PER_STEP == 0:  # A whole fleet can change at once.
-                await pause_if_busy(tenant)
-            log = _log.bind(tenant=tenant, project=project, **fields, subject=subject)
-            if is_firing:
-                log.warning("alert_firing", detail=detail)
-            else:
-                log.info("alert_resolved")
-        if worked_s >= SHORT_TURN_S:
-            await asyncio.sleep(worked_s * REST_FACTOR)
-        return has_succeeded
+            with logging_errors("alerts_not_evaluated", **fields):
+                yield turn
+                turn.has_succeeded = True
+            turn.worked_s = time.monotonic() - started_s
 
-    async def _apply(self, operator: Operator, rule: Rule) -> list[Any]:
+    async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
         await operator.execute(LOCK_FEED)
         scope, kind = await health.open_scope(operator), rule.kind.value
         observe = OBSERVE.replace("{query}", " UNION ALL ".join(rule.queries))
@@ -313,7 +329,8 @@ class Evaluator:
         await operator.execute(observe, kind=kind, scope=scope, limit=MAX_CHANGES, **disks)
         values = {"tenant": operator.tenant, "kind": kind, "delay_s": rule.delay_s, "resolve_after_s": RESOLVE_AFTER_S}
         # `operator.fetch` would pause for a busy tenant while other tenants wait for this turn.
-        return await (await operator.connection.execute(ANNOUNCE, values)).fetchall()
+        cursor = await operator.connection.execute(ANNOUNCE, values)
+        return [_Change(*row) for row in await cursor.fetchall()]
 
     async def _push(self, operator: Operator) -> None:
         """Enqueue new feed entries. If the destination does not take them, the next evaluation tries again."""
@@ -352,6 +369,24 @@ async def _observe_unclaimed(operator: Operator) -> None:
     await operator.execute(f"SELECT {SET_PLANS}")
     await operator.execute(OBSERVE_UNCLAIMED, kind="unclaimed", max_devices=MAX_UNCLAIMED, limit=MAX_CHANGES)
     await operator.execute(DELETE_ABSENT, kind="unclaimed")
+
+
+async def _claim_tenant(operator: Operator, after: str) -> str | None:
+    """Claim the next tenant that is due for an evaluation, if there is one."""
+    claimed = await operator.fetch(str, CLAIM_TENANT, after=after, every_s=EVALUATE_EVERY_S)
+    return claimed[0] if claimed else None
+
+
+async def _log_changes(tenant: str, kind: AlertKind, changes: list[_Change]) -> None:
+    """Log fired and resolved alerts. Logging pauses while the tenant is busy, so call this outside a turn."""
+    for index, change in enumerate(changes):
+        if index % LOG_LINES_PER_STEP == 0:  # A whole fleet can change at once.
+            await pause_if_busy(tenant)
+        log = _log.bind(tenant=tenant, project=change.project, kind=kind, subject=change.subject)
+        if change.is_firing:
+            log.warning("alert_firing", detail=change.detail)
+        else:
+            log.info("alert_resolved")
 
 
 def _request(webhook: _Webhook, entry: AlertEntry) -> DeliveryRequest:
