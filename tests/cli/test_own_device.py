@@ -567,7 +567,7 @@ def test_only_device_commands_are_available_without_the_server_extra(words: list
 
 def test_program_answers_with_a_number_and_without_a_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
-    monkeypatch.setattr(own_device, "MEMORY_FOLDER", tmp_path / "missing")
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "missing"))
     handler = own_device._program_handler("sh -c 'echo 42 > $RESULT_FILE'", own_device.Home(tmp_path))
     assert handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {})) == {"output": "42"}
 
@@ -577,12 +577,16 @@ def test_result_file_is_private_and_in_memory_unless_that_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int
 ):
     """Regression: on a full disk, the program could not write its result."""
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    memory, disk = tmp_path / "memory", tmp_path / "disk"
+    memory.mkdir()
+    disk.mkdir()
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(memory))
+    monkeypatch.setattr("tempfile.tempdir", str(disk))
     monkeypatch.setattr("postseal.device.system.disk_bytes", lambda _: (1 << 30, free_bytes))
     program = """sh -c 'stat -c "%a %n" $(dirname $RESULT_FILE) > $RESULT_FILE'"""
     handler = own_device._program_handler(program, own_device.Home(tmp_path))
     result: Any = handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {}))
-    assert result["output"].startswith(f"700 {own_device.MEMORY_FOLDER if free_bytes else tmp_path}/")
+    assert result["output"].startswith(f"700 {memory if free_bytes else disk}/")
 
 
 def test_result_folder_of_a_killed_receiver_is_removed_by_the_next_command_of_its_project(tmp_path: Path):

@@ -53,7 +53,6 @@ from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
 CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
-MEMORY_FOLDER = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S108 - only a private folder's parent
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
@@ -535,9 +534,10 @@ def _remove_abandoned_folders(own: Path, prefix: str) -> None:
 def _create_result_folder(home: Home, prefix: str) -> TemporaryDirectory[str]:
     """Prefer memory, because a program cannot write its result to a full disk."""
     create = partial(TemporaryDirectory, prefix=prefix, ignore_cleanup_errors=True)
+    memory = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S108 - only a private folder's parent
     with suppress(OSError):
-        if sys.platform == "linux" and system.disk_bytes(MEMORY_FOLDER)[1] >= MAX_PAYLOAD_BYTES:
-            return create(dir=MEMORY_FOLDER)
+        if sys.platform == "linux" and system.disk_bytes(memory)[1] >= MAX_PAYLOAD_BYTES:
+            return create(dir=memory)
     with suppress(OSError):  # The system's temporary folder may be full or read-only.
         return create()
     return create(dir=home.root)
