@@ -14,7 +14,15 @@ from outgoing import insert_intent
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import destinations
-from postseal.delivery.dead_letters import DeadFilter, RedriveAll, RedriveOne, dismiss_all, redrive, redrive_all
+from postseal.delivery.dead_letters import (
+    DeadFilter,
+    RedriveAll,
+    RedriveOne,
+    dismiss_all,
+    list_dead_letters,
+    redrive,
+    redrive_all,
+)
 from postseal.delivery.destinations import (
     DELETE,
     DestinationChange,
@@ -22,7 +30,7 @@ from postseal.delivery.destinations import (
     change_destination,
     delete_destination,
 )
-from postseal.delivery.intents import IntentFilter, cancel_all_intents
+from postseal.delivery.intents import IntentFilter, cancel_all_intents, list_intents
 from postseal.delivery.pending import PendingDeliveries, cancel_all, send_all_now
 from postseal.errors import AdminError, DatabaseBusy, TenantFenced
 from postseal.registry.operation import Operation, document_of
@@ -284,6 +292,17 @@ def test_a_change_of_all_tenants_skips_a_fenced_tenant(access: Access, operation
                 await operation(local_operator(database), filters)
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("operation", [list_dead_letters, list_intents], ids=["dead-letters", "intents"])
+def test_a_list_of_all_tenants_skips_a_fenced_tenant(access: Access, operation: Operation[Any, Any]):
+    for tenant in ("acme", "other"):
+        new_recipient(access, tenant=tenant).kill()
+        insert_intent(access, tenant=tenant)
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 2)")
+    page = run_operation(access, operation, operation.request_type(), None)
+    assert [item.tenant for item in page.items] == ["other"]
 
 
 LOCK_APOLLO = """

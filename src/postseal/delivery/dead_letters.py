@@ -257,8 +257,11 @@ async def list_dead_letters(operator: Operator, request: DeadLettersQuery) -> De
     microseconds, stream, sequence = map(int, numbers)
     position = {"settled_at": EPOCH + timedelta(microseconds=microseconds), "stream": stream, "sequence": sequence}
 
+    fenced = await operator.find_fenced()
     rows: list[_ListedDeadLetter] = []
     for tenant, project in await _find_projects(operator, request, (first_tenant, first_project)):
+        if tenant in fenced:
+            continue
         parameters = request.parameters(tenant=tenant, project=project, rows=request.limit - len(rows))
         if (tenant, project) == (first_tenant, first_project):
             parameters |= position

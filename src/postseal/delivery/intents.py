@@ -81,7 +81,10 @@ _CHOSEN: LiteralString = """
     AND (%(destination)s::text IS NULL OR i.destination = %(destination)s)
     AND (%(code)s::text IS NULL OR i.code = %(code)s)
 """
-LIST_INTENTS: LiteralString = INTENT + _CHOSEN + "ORDER BY i.created_at, i.delivery LIMIT %(limit)s"
+LIST_INTENTS: LiteralString = f"""{INTENT} {_CHOSEN}
+    AND i.tenant <> ALL (%(fenced)s::text[])
+ORDER BY i.created_at, i.delivery LIMIT %(limit)s
+"""
 COUNT_INTENTS: LiteralString = """
 SELECT i.tenant, i.project, count(*), max(i.number) AS newest
 FROM intents i WHERE {chosen} GROUP BY i.tenant, i.project ORDER BY 1, 2
@@ -110,7 +113,8 @@ CANCEL_INTENTS: LiteralString = "DELETE FROM intents WHERE tenant = %s AND deliv
 async def list_intents(operator: Operator, request: IntentQuery) -> IntentList:
     """List unsigned intents, oldest first. Intents without `dueAt` are abandoned, or wait for an earlier intent."""
     scope = Scope.of(operator, request.project, request.destination)
-    return IntentList(await operator.fetch(UnsignedIntent, LIST_INTENTS, request, **scope.parameters()))
+    fenced = await operator.find_fenced()
+    return IntentList(await operator.fetch(UnsignedIntent, LIST_INTENTS, request, **scope.parameters(), fenced=fenced))
 
 
 async def _count_by_project(operator: Operator, request: IntentFilter) -> list[_ProjectCount]:

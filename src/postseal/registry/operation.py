@@ -405,7 +405,7 @@ class Operator:
             self.warnings.add(TENANT_SKIPPED.format(tenant))
 
     async def find_fenced(self) -> list[str]:
-        """Return the tenants that a change of all tenants skips. Warn of each that can become active here."""
+        """Return the tenants that an operation on all tenants skips. Warn of each that can become active here."""
         if self.tenant_filter is not None:
             return []
         paused = await self.fetch(str, "SELECT tenant FROM fences WHERE state NOT IN ('moved', 'deleted')")
