@@ -41,6 +41,16 @@ async def test_faults_with_varying_texts_cannot_flood_the_log():
     assert len(log_refusals(*(Unavailable(f"fault {n}") for n in range(200)))) <= MAX_LOG_LIMITS + LOG_LINES_PER_S
 
 
+def test_the_count_of_suppressed_lines_names_its_fault(monkeypatch: pytest.MonkeyPatch):
+    loop = Mock()
+    monkeypatch.setattr("postseal.http.responses.asyncio", Mock(get_running_loop=lambda: loop))
+    log_refusals(*[Unavailable(FAULT)] * (LOG_LINES_PER_S + 3))
+    _delay_s, log_summary, *arguments = loop.call_later.call_args.args
+    with capture_logs() as logs:
+        log_summary(*arguments)
+    assert [(line["cause"], line["why"], line["refusals"]) for line in logs] == [("fault", FAULT, 3)]
+
+
 async def test_an_exhausted_pool_hides_no_failure_to_connect(monkeypatch: pytest.MonkeyPatch):
     database = Database("dbname=unused", prepare=False)
     with capture_logs() as logs:

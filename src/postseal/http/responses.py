@@ -264,4 +264,5 @@ class Refusals:
     def _log_suppressed(self, reason: Reason, fault: str | None) -> None:
         suppressed = self._in_this_second.pop((reason, fault)) - LOG_LINES_PER_S
         if suppressed > 0:
-            _log.info("refusal log lines suppressed", reason=reason.value, refusals=suppressed)
+            fields = {} if fault is None else {"cause": "fault", "why": fault or "various faults"}
+            _log.info("refusal log lines suppressed", reason=reason.value, refusals=suppressed, **fields)
