@@ -1,6 +1,7 @@
 """An application that may create objects in `public` cannot run code with postseal's privileges (CVE-2018-1058).
 
 PostgreSQL prefers a function or operator with the exact argument types, even if the catalogue comes first in the path.
+It can also read a call with one literal as a cast to a type of that name.
 """
 
 from dataclasses import replace
@@ -11,10 +12,13 @@ import pytest
 from ran import Cli
 from running import on
 
+from fleet import enrol
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.migrate import migrate
 from postseal.database.pool import connect
-from postseal.errors import StartupError
+from postseal.errors import Receipt, StartupError
+from postseal.service.compose import running_service
+from postseal.settings import Settings
 
 OVERLOADS = (
     "pg_has_role(text, text)",
@@ -27,8 +31,10 @@ OVERLOADS = (
 
 
 def plant_overloads(access: Access) -> None:
-    """Create functions and operators that fail every statement that uses them."""
+    """Create types, functions and operators that fail every statement that uses them."""
     with psycopg.connect(access.owner, autocommit=True) as owner:
+        for name in ("current_setting", "to_regclass", "to_regnamespace"):
+            owner.execute(f"CREATE TYPE public.{name} AS ENUM ()".encode())
         for overload in OVERLOADS:
             body = f"BEGIN RAISE '{overload} ran'; END"
             owner.execute(f"CREATE FUNCTION public.{overload} RETURNS boolean LANGUAGE plpgsql AS $${body}$$".encode())
@@ -58,9 +64,18 @@ def test_commands_use_no_overload(
             assert (ran := cli(*command)).code == 0, ran.err
 
 
-def test_the_check_at_startup_uses_no_overload_behind_a_pooler(pooled: Access):
+@pytest.mark.anyio
+async def test_the_service_resolves_no_name_with_the_path_of_a_poolers_session(pooled: Access):
+    """With `public` first in the path, even the exact argument types give no protection."""
+    device = enrol(pooled)
     plant_overloads(pooled)
-    pooled.check()
+    with psycopg.connect(pooled.owner, autocommit=True) as owner:
+        for name in ("set_config(text, text, boolean)", "clock_timestamp()", "pg_backend_pid()"):
+            owner.execute(f"CREATE FUNCTION public.{name} RETURNS integer RETURN 1 / 0".encode())
+    exposed = replace(pooled, owner=f"{pooled.owner} options='-c search_path=public,pg_catalog'")
+    exposed.check()
+    async with running_service(Settings(), exposed) as service:
+        assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
 
 
 def test_the_owner_refuses_a_pooler_if_another_role_can_plant_overloads(pooled: Access):

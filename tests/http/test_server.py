@@ -175,7 +175,7 @@ def test_connecting_times_out_if_the_database_stalls_after_the_login(
     access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The pool's task waited without a limit, which added 15 seconds to a shutdown."""
-    monkeypatch.setattr(session, "SET_UP", "SELECT pg_sleep(30), %s")
+    monkeypatch.setattr(session, "SET_UP", "SELECT pg_sleep(30)")
     monkeypatch.setattr(session, "SET_UP_TIMEOUT_S", 0.05)
     with pytest.raises(psycopg.OperationalError, match="accepted the login"):
         asyncio.run(session.Session.connect(access.owner, autocommit=True))

@@ -33,7 +33,7 @@ from postseal.database.migrate import (
 )
 from postseal.database.pool import Database, Part, connect, conninfo_for
 from postseal.database.session import (
-    CATALOG_PATH,
+    KEEP_CATALOG_PATH,
     SET_UP,
     Session,
     SetUp,
@@ -43,7 +43,14 @@ from postseal.database.session import (
     require_safe_path,
     require_target,
 )
-from postseal.database.transaction import DATABASE_DEADLINE_S, IDLE_IN_TRANSACTION_TIMEOUT, Connection, within_deadline
+from postseal.database.transaction import (
+    CATALOG_PATH,
+    DATABASE_DEADLINE_S,
+    IDLE_IN_TRANSACTION_TIMEOUT,
+    SET_CATALOG_PATH,
+    Connection,
+    within_deadline,
+)
 from postseal.errors import StartupError, Unavailable, WritesRefused
 from postseal.logs import logging_errors
 from postseal.process import exit_if_signalled
@@ -96,7 +103,7 @@ class Access:
             raise StartupError(f"{self.passfile} has no passwords of the service's roles: run `postseal migrate`")
         for part in COMMITTING_PARTS:
             with connect_at_startup(self.of(part)) as connection, limiting_wait(connection), connection.transaction():
-                connection.execute(f"SET LOCAL search_path = {CATALOG_PATH}")  # Needed only behind a pooler.
+                connection.execute(SET_CATALOG_PATH)  # Needed only behind a pooler.
                 connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
                 if part is Part.ADMIN:
                     require_schema_owner(connection, self.prefix)
@@ -219,12 +226,14 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
                 located = thread.submit(lambda: asyncio.run(Session.locate(conninfo))).result()
             connection = stack.enter_context(psycopg.connect(located, autocommit=True))
             with limiting_wait(connection):
-                [row] = connection.execute(SET_UP, [connection.info.backend_pid])
+                [row] = connection.execute(f"{SET_CATALOG_PATH}; {SET_UP}").set_result(-1)
                 require_target(conninfo, connection.info, set_up := SetUp.of(row))
                 require_login(conninfo, set_up.login)
-                if set_up.pid != connection.info.backend_pid:
-                    require_safe_path(conninfo, connection)
                 connection.execute("BEGIN").execute("ROLLBACK")  # A pooler in statement mode refuses this.
+                if set_up.pid == connection.info.backend_pid:
+                    connection.execute(KEEP_CATALOG_PATH)
+                else:
+                    require_safe_path(conninfo, connection)
         except psycopg.OperationalError as error:
             exit_if_signalled()
             failure = PasswordRefused if is_password_refused(conninfo, error) else StartupError

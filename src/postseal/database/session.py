@@ -26,7 +26,15 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal import names
 from postseal.database import arrays, timestamps
-from postseal.database.transaction import SET_SESSION, discard, is_discarded, within_deadline
+from postseal.database.transaction import (
+    CATALOG_PATH,
+    SET_CATALOG_PATH,
+    SET_SESSION,
+    discard,
+    is_discarded,
+    read_catalog,
+    within_deadline,
+)
 from postseal.errors import StartupError, Unavailable
 from postseal.logs import logging_errors
 
@@ -96,21 +104,18 @@ OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 Long commands, such as a restore, must outlast a pause of the server. TCP's defaults would wait for 15 minutes or more.
 """
 
-CATALOG_PATH: LiteralString = "pg_catalog, pg_temp"
-"""The search path of a session. With `public`, an application's overload of a function would run as our role."""
-# The parameter is the process id from the login. A pooler makes that id up, and its sessions keep their search path,
-# because other clients share them. An overload cannot replace a function here, as each call has the exact types.
-SET_UP: LiteralString = f"""
+SET_UP: LiteralString = """
 SELECT pg_backend_pid(), (pg_control_system()).system_identifier,
        CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
        current_setting('transaction_read_only')::boolean, extract(epoch FROM pg_postmaster_start_time()),
        session_user,
-       CASE WHEN pg_backend_pid() = %s::bigint THEN set_config('search_path', '{CATALOG_PATH}', false) END,
-       {SET_SESSION.format(local="false")},
+       {session},
        set_config('row_security', 'off', false), set_config('client_min_messages', 'warning', false),
        set_config('default_transaction_isolation', 'read committed', false),
        set_config('default_transaction_deferrable', 'off', false)
-"""  # noqa: S608 - constants only
+""".replace("{session}", SET_SESSION.format(local="false"))
+KEEP_CATALOG_PATH: LiteralString = f"SET search_path = {CATALOG_PATH}"
+"""Only for a direct connection. Behind a pooler, it would change the search path of other clients."""
 
 TARGETS: Final = {
     "read-write": {"writable"},
@@ -224,11 +229,10 @@ def require_login(conninfo: str, login: str) -> None:
         )
 
 
-# Each call has the exact argument types, so this query is safe with any search path that begins with the catalogue.
 FIND_SHARED_SCHEMA: LiteralString = """
 SELECT nspname, rolname FROM pg_namespace n, pg_roles r
-WHERE nspname = ANY (current_schemas(false)) AND has_schema_privilege(r.oid, n.oid, 'CREATE')
-  AND rolname !~ '^pg_'::text AND NOT pg_has_role(r.oid, session_user, 'MEMBER')
+WHERE nspname = ANY (%s) AND has_schema_privilege(r.oid, n.oid, 'CREATE')
+  AND rolname !~ '^pg_' AND NOT pg_has_role(r.oid, session_user, 'MEMBER')
 ORDER BY rolcanlogin DESC LIMIT 1
 """
 
@@ -238,8 +242,12 @@ def require_safe_path(conninfo: str, connection: psycopg.Connection) -> None:
 
     The service's roles are exempt, because they set the search path in each transaction.
     """
-    if not _find_roles_file(conninfo):
-        for schema, role in connection.execute(FIND_SHARED_SCHEMA):
+    if _find_roles_file(conninfo):
+        return
+    with connection.transaction():
+        [[path]] = connection.execute("SELECT pg_catalog.current_schemas(false)")
+        connection.execute(SET_CATALOG_PATH)
+        for schema, role in connection.execute(FIND_SHARED_SCHEMA, [path]):
             raise StartupError(
                 f"Behind a connection pooler, this command could run functions that {role} creates in the schema "
                 f"{schema}. Connect to PostgreSQL directly, or set this login's search_path to pg_catalog."
@@ -442,6 +450,14 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         sessions = cls._by_loop.get(asyncio.get_running_loop(), ())
         return [each for each in sessions if not (each.closed or is_discarded(each))]
 
+    async def _apply_settings(self) -> SetUp:
+        set_up = SetUp.of(await read_catalog(self, SET_UP))
+        if set_up.pid == self.info.backend_pid:
+            await self.execute(KEEP_CATALOG_PATH, prepare=False)
+        else:  # A pooler reports a made-up backend pid, because the real one changes.
+            self.prepare_threshold = None
+        return set_up
+
     async def _set_up(self, conninfo: str) -> None:
         """Apply the settings, and discard the sessions of earlier primaries.
 
@@ -450,19 +466,14 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         """
         host, port = self.info.host, self.info.port
         try:
-            setting_up = self.execute(SET_UP, [self.info.backend_pid], prepare=False)
-            cursor = await within_deadline(self, setting_up, SET_UP_TIMEOUT_S)
+            set_up = await within_deadline(self, self._apply_settings(), SET_UP_TIMEOUT_S)
         except Unavailable:
             raise psycopg.OperationalError(
                 f"{host} accepted the login, but ran no statement within {SET_UP_TIMEOUT_S:g} s: "
                 "check its load, and whether a pooler has free server connections"
             ) from None
-        [row] = await cursor.fetchall()
-        require_target(conninfo, self.info, set_up := SetUp.of(row))
-        pid, system, timeline, _, self._server_started, self._login = set_up
-        # A pooler reports a made-up backend pid, because the real one changes.
-        if pid != self.info.backend_pid:
-            self.prepare_threshold = None
+        require_target(conninfo, self.info, set_up)
+        _, system, timeline, _, self._server_started, self._login = set_up
         if timeline is None:
             return
         self._cluster, self._timeline = Cluster(frozenset(_hosts(conninfo)), system), int(timeline, 16)

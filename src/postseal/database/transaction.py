@@ -44,6 +44,10 @@ BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
 SEARCH_PATH: LiteralString = "postseal, pg_temp"
 # This is a statement of its own, because PostgreSQL resolves a statement's names before it runs any `set_config`.
 SET_SEARCH_PATH: LiteralString = f"SET LOCAL search_path = {SEARCH_PATH}"
+# An application may create functions, operators and types in `public`. With the default search path, almost any
+# statement could resolve a name to one of them, and run the application's code with our privileges (CVE-2018-1058).
+CATALOG_PATH: LiteralString = "pg_catalog, pg_temp"
+SET_CATALOG_PATH: LiteralString = f"SET LOCAL search_path = {CATALOG_PATH}"
 # With `row_security` off, row-level security causes an error. Otherwise a hidden row, such as a legal hold, would look
 # absent. The policies of `intents` need the setting on. A role that reads `intents` therefore gets it on, unless
 # row-level security restricts the role on another table. Unlike pg_class, pg_depend has an index on the schema.
@@ -178,11 +182,19 @@ def _is_from_standby(error: BaseException) -> bool:
     return is_unsupported and error.diag.source_function == "call_bool_check_hook"
 
 
+async def read_catalog(connection: Connection, query: LiteralString) -> tuple[Any, ...]:
+    """Return the one row of a query outside a transaction, where a pooler's session has the default search path."""
+    cursor = await connection.execute(f"{SET_CATALOG_PATH}; {query}", prepare=False)  # One message is one transaction.
+    cursor.nextset()
+    [row] = await cursor.fetchall()
+    return row
+
+
 # Whether a commit has waited for a synchronous standby for over a second. A role sees the wait events only of its own
-# sessions. A session keeps waiting after its client has given up. The query can run without SET_SEARCH_PATH.
+# sessions. A session keeps waiting after its client has given up.
 WAITS_FOR_STANDBY: LiteralString = """
 SELECT EXISTS (
-    SELECT FROM pg_catalog.pg_stat_activity
+    SELECT FROM pg_stat_activity
     WHERE wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '1 second'
 )
 """
@@ -203,7 +215,7 @@ async def may_write(connection: Connection) -> bool:
     """
     if connection not in _writable:
         async with first_round_trip(connection):
-            if await (await connection.execute(WAITS_FOR_STANDBY, prepare=False)).fetchone() == (True,):
+            if await read_catalog(connection, WAITS_FOR_STANDBY) == (True,):
                 return False
         _writable.add(connection)
     return True
@@ -218,7 +230,7 @@ async def require_replicated(connection: Connection) -> None:
     if connection in _replicated:
         return
     async with first_round_trip(connection):
-        if await (await connection.execute(HAS_STANDBY, prepare=False)).fetchone() == (True,):
+        if await read_catalog(connection, HAS_STANDBY) == (True,):
             if not await may_write(connection):
                 raise Unavailable(NO_STANDBY)
             await in_one_exchange(connection, [Statement(WRITE_AHEAD)()])
