@@ -85,7 +85,9 @@ def test_only_a_count_that_has_grown_needs_a_second_confirmation(
 
     monkeypatch.setattr("postseal.cli.operations.confirm", confirm)
     assert on_database("delivery", "cancel", "--all").text == f"{2 + added} cancelled\n"
-    assert questions == [f"Cancel {count} deliveries?" for count in sorted({2, 2 + added})]
+    assert questions == [
+        f"Cancel {count} deliveries in all projects of all tenants?" for count in sorted({2, 2 + added})
+    ]
 
 
 @pytest.mark.parametrize("failure", [DatabaseBusy, TenantFenced])
@@ -122,4 +124,4 @@ def test_a_paused_tenant_is_not_counted_and_is_named_once(
     for dismissed in (2, 0):
         ran = on_database("dead-letter", "dismiss", "--all")
         assert (ran.out, ran.err.count("'acme' was skipped")) == (f"{dismissed} dismissed\n", 1)
-    assert questions == ["Dismiss 2 dead letters?"]
+    assert questions == ["Dismiss 2 dead letters in all projects of all tenants?"]

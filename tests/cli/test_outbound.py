@@ -300,7 +300,7 @@ def test_text_output_has_attempts_and_the_next_page(outbound: Cli, destination: 
     assert hint == "continue with --after orders:1"
     assert outbound("delivery", "show", "acme", dead).text.count("status_5xx") == 3
     assert "Waiting for a worker." in outbound("delivery", "show", "acme", pending).text
-    assert "Redrive 1 dead letters?" in outbound("dead-letter", "redrive", "--all", "--since", "2020-01-01").err
+    assert "Redrive 1 dead letters in" in outbound("dead-letter", "redrive", "--all", "--since", "2020-01-01").err
     assert outbound("dead-letter", "redrive", "acme", "apollo", dead).text == "1 redriven\n"
 
 
@@ -444,7 +444,8 @@ def test_intents_are_removed_in_bulk(
     assert (wrong["tenant"], wrong["detail"]) == ("acme", "data.kind is absent")
     why = outbound("delivery", "show", "acme", wrong["delivery"], "--json").document["why"]["sentence"]
     assert "data.kind is absent" in why
-    assert "Remove 2 intents?" in outbound("intent", "cancel", "acme", "--code", "expired").err
+    asked = outbound("intent", "cancel", "acme", "--code", "expired")
+    assert "Remove 2 intents in all projects of tenant acme?" in asked.err
     assert outbound("intent", "cancel", "acme", "--code", "expired", "--yes").text == "2 cancelled\n"
     assert outbound("intent", "cancel", "--yes", "--json").document == {"cancelled": 1}
     assert audit_log(access)[-1] == ("intent.cancel", {"destination": None, "code": None, "intents": 1})
@@ -459,7 +460,7 @@ def test_dismissed_dead_letters_count_as_cancelled(outbound: Cli, access: Access
     assert outbound("delivery", "show", "acme", ids[0], "--json").document["state"] == "cancelled"
     assert "the delivery is cancelled" in outbound(*dismiss, ids[0]).why
     assert "the delivery is cancelled" in outbound("dead-letter", "redrive", "acme", "apollo", ids[0]).why
-    assert "Dismiss 1 dead letters?" in outbound(*dismiss, "--all", "--code", "status_5xx").err
+    assert "Dismiss 1 dead letters in" in outbound(*dismiss, "--all", "--code", "status_5xx").err
     assert outbound(*dismiss, "--all", "--code", "status_5xx", "--yes", "--json").document["dismissed"] == 1
     [left] = outbound("dead-letter", "list", "--json").document["items"]
     assert (left["tenant"], left["project"], left["delivery"]) == ("acme", "apollo", ids[1])
@@ -481,7 +482,7 @@ def test_pending_deliveries_are_cancelled_in_bulk(
     destination.disable()
     cancel = ("delivery", "cancel", "acme", "--all")
     asked = outbound(*cancel)
-    assert "Cancel 5 deliveries?" in asked.err
+    assert "Cancel 5 deliveries in" in asked.err
     assert "nothing was changed" in asked.err
     assert outbound(*cancel, "--yes").text.startswith("5 cancelled, including 1 in flight")
     assert outbound(*cancel, "--yes").text == "0 cancelled\n"

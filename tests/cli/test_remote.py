@@ -218,7 +218,8 @@ def test_bulk_cancel_covers_only_the_credentials_projects(
                 " VALUES (%s, %s, 1, 'push', now(), 8)",
                 key,
             )
-    assert "Cancel 1 deliveries?" in remote("delivery", "cancel", "--all").err
+    assert "Cancel 1 deliveries in all your projects of your tenant?" in remote("delivery", "cancel", "--all").err
+    assert f"in project apollo of tenant {tenant}?" in remote("delivery", "cancel", tenant, "apollo", "--all").err
     assert remote("delivery", "cancel", "--all", "--yes").text == "1 cancelled\n"
     monkeypatch.delenv("POSTSEAL_CREDENTIAL")
     assert local("delivery", "cancel", "--all", "--yes").text == "2 cancelled\n"

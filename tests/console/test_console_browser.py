@@ -159,7 +159,7 @@ def test_find_why_deliveries_failed_and_retry_one_destination(page: Page, tenant
     page.goto(tenant.base + "now")
     follow(page, page.locator("li", has_text="3 dead letters for orders").get_by_role("link", name="View"))
     expect(page.locator("tbody .tag")).to_have_text(["HTTP 502"] * 3)
-    assert "Redrive 3 dead letters?" in open_form(page, "Redrive all").inner_text()
+    assert "Redrive 3 dead letters in" in open_form(page, "Redrive all").inner_text()
     submit(page)
     expect(page.locator("main")).to_contain_text("No deliveries")
     assert tenant.sql("SELECT stream FROM settlements WHERE tenant = %s") == [tenant.ledger.stream]

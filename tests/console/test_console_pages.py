@@ -121,9 +121,9 @@ def test_a_form_never_reads_a_file(site: ConsoleSite, tenant: Tenant, tmp_path: 
 def test_a_bulk_change_confirms_the_filter_that_was_counted(site: ConsoleSite, tenant: Tenant):
     visitor, path = site.sign_in(), tenant.base + "operations/dead_letters.dismiss_all"
     question = visitor.post(path, destination="orders")
-    assert "Dismiss 3 dead letters?" in question.text
+    assert f"Dismiss 3 dead letters in project apollo of tenant {tenant.name}?" in question.text
     [confirmed] = question.find(r'name="confirmed" value="(\w+)"')
-    assert "Dismiss 4 dead letters?" in visitor.post(path, confirmed=confirmed).text
+    assert "Dismiss 4 dead letters in" in visitor.post(path, confirmed=confirmed).text
     assert "Nothing matches" in visitor.post(path, destination="pump").text
     assert tenant.changes() == []
     assert "3 dismissed" in visitor.post(path, destination="orders", confirmed=confirmed).text
@@ -138,7 +138,7 @@ def answer(visitor: Visitor, path: str, question: Reply) -> Reply:
 def test_a_confirmation_excludes_later_dead_letters(site: ConsoleSite, tenant: Tenant, name: str, result: str):
     visitor, path = site.sign_in(), f"{tenant.base}operations/dead_letters.{name}"
     question = visitor.get(path)
-    assert " 4 dead letters?" in question.text
+    assert " 4 dead letters in" in question.text
     tenant.orders.end(4, "dead", "status_5xx")
     assert result in answer(visitor, path, question).text
     assert tenant.sql("SELECT sequence FROM settlements WHERE tenant = %s AND state = 'dead'") == [4]

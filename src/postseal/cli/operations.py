@@ -143,14 +143,16 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
             service_url, given["url"] = _assign_url(usage, given, service_url, either_url)
         calls = [given | {name: value} for value in given[name]] if (name := usage.repeated) else [given]
         requests = [_request(usage, each) for each in calls]
-        is_refused = False
+        is_refused, is_local = False, service_url is None
         with _runner(session, operation, given.get("tenant"), service_url, credential_file) as run:
             for done, (each, request) in enumerate(zip(calls, requests, strict=True)):
                 say_stop = partial(_say_stop, given[name][done:] if name else [])
                 warn = cache(say)  # Previews and pages repeat their warnings.
                 try:
                     with explaining_forced_exit(say_stop):
-                        _call(session, usage, each, request, partial(run, warn), yes=yes, wait_s=wait_s)
+                        _call(
+                            session, usage, each, request, partial(run, warn), yes=yes, wait_s=wait_s, is_local=is_local
+                        )
                 except (PostsealError, SystemExit, KeyboardInterrupt) as error:
                     if name and len(calls) > 1 and isinstance(error, Refused):
                         say(f"{each[name]}: {error}")
@@ -174,7 +176,15 @@ def _say_stop(names: Sequence[str]) -> None:
 
 
 def _call(
-    session: Session, usage: Usage, given: Document, request: Request, run: Runner, *, yes: bool, wait_s: int | None
+    session: Session,
+    usage: Usage,
+    given: Document,
+    request: Request,
+    run: Runner,
+    *,
+    yes: bool,
+    wait_s: int | None,
+    is_local: bool,
 ) -> None:
     operation = usage.operation
     # Text output and questions can also use the options.
@@ -185,7 +195,9 @@ def _call(
         if name in given
     }
     with database_errors(TRY_AGAIN):
-        confirmed = request if yes or not operation.confirm else _prompt(operation, request, inputs, run)
+        confirmed = (
+            request if yes or not operation.confirm else _prompt(operation, request, inputs, run, is_local=is_local)
+        )
     is_confirmed = confirmed is not None
     request, if_unknown = _prepare_repeat(operation, confirmed or request)
     result: Document = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
@@ -423,12 +435,14 @@ class Pager:
         self.request = msgspec.structs.replace(self.request, limit=limit, **{cursor: page.next})
 
 
-def _prompt(operation: AnyOperation, request: Request, inputs: Document, run: Runner) -> Request | None:
+def _prompt(
+    operation: AnyOperation, request: Request, inputs: Document, run: Runner, *, is_local: bool
+) -> Request | None:
     """Ask the operation's question, and end the command on a no. Return None if there is nothing to change."""
     read, count = operation.preview, None
     while True:
         preview = document_of(run(read, read.request_from(request)) if read else None)
-        question, count = operation.ask(inputs | preview, count)
+        question, count = operation.ask(inputs | preview, count, is_local=is_local)
         if count == 0:
             return None  # Rows that arrive after the count must not be changed without asking.
         if question:

@@ -245,7 +245,8 @@ async def _read_answer(
 
     read = operation.preview
     preview = document_of(await visit.run(read, read.request_from(request)) if read else None)
-    question, count = operation.ask(arguments | preview, int(answer["count"]) if answer else None)
+    confirmed = int(answer["count"]) if answer else None
+    question, count = operation.ask(arguments | preview, confirmed, is_local=visit.operator.is_local)
     if not question:
         return request, {}
     if count == 0:

@@ -143,7 +143,7 @@ async def count_intents(operator: Operator, request: IntentFilter) -> MatchCount
     resumable=True,
     command="intent cancel [TENANT] [PROJECT]",
     preview=count_intents,
-    confirm="Remove {count} intents?",
+    confirm="Remove {count} intents in {scope}?",
     show="{cancelled} cancelled",
 )
 async def cancel_all_intents(operator: Operator, request: IntentFilter) -> CancelledIntents:

@@ -427,7 +427,7 @@ def format_cancelled(result: Document) -> str:
 
 def confirm_count(verb: str, noun: str) -> Callable[[Document], str]:
     """Build the question for an operation whose preview is a `MatchCount`."""
-    return lambda preview: f"{verb} {format_count(preview)} {noun}?"
+    return lambda preview: f"{verb} {format_count(preview)} {noun} in {preview['scope']}?"
 
 
 @operation(

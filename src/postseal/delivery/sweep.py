@@ -361,7 +361,8 @@ def _view(result: Document) -> str:
     resumable=True,
     command="sweep --once",
     preview=count_deletable,
-    confirm="Payloads known to have expired: {expired:,}. Delete them, and any others that the sweep finds expired?",
+    confirm="Payloads of all tenants known to have expired: {expired:,}. "
+    "Delete them, and any others that the sweep finds expired?",
     show=_view,
 )
 async def sweep_now(operator: Operator, _: Request) -> Deleted:

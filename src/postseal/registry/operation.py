@@ -588,7 +588,7 @@ class Operation(Generic[In, Out]):
     paged: bool = False
     """The command has `--after` and `--limit`. Otherwise it follows `next` to the end of the list."""
     confirm: str | Callable[[Document], str] | None = None
-    """The question that the command asks unless it gets `--yes`."""
+    """The question that the command asks unless it gets `--yes`. `{scope}` names its projects and tenants."""
     preview: "Operation[Any, Any] | None" = None
     """A GET whose result `confirm` can use. If the result has a `count` of 0, the command changes nothing.
 
@@ -633,12 +633,18 @@ class Operation(Generic[In, Out]):
         """Build a request from the fields that it shares with another operation's request."""
         return self.request_type(**{name: getattr(other, name) for name in self.fields if hasattr(other, name)})
 
-    def ask(self, document: Document, confirmed: int | None) -> tuple[str, int | None]:
+    def ask(self, document: Document, confirmed: int | None, *, is_local: bool) -> tuple[str, int | None]:
         """Return the question for the arguments and their preview, and the number of matches that a yes covers.
 
         None covers any number. The question is empty if an earlier yes, for `confirmed` matches, is sufficient.
         """
-        question, count = str(render(self.confirm or "", document)), document.get("count")
+        projects, tenants = ("all projects", "all tenants") if is_local else ("all your projects", "your tenant")
+        if project := document.get("project"):
+            projects = f"project {project}"
+        if tenant := document.get("tenant"):
+            tenants = f"tenant {tenant}"
+        question = str(render(self.confirm or "", document | {"scope": f"{projects} of {tenants}"}))
+        count = document.get("count")
         if confirmed is None:
             return question, count
         if (count or 0) <= confirmed:
