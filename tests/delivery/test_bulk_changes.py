@@ -328,12 +328,32 @@ def test_a_locked_project_is_tried_once_is_named_and_does_not_stop_the_others(
     with as_owner(access) as owner:
         owner.execute("DELETE FROM audit_events")
         owner.execute(LOCK_APOLLO)
-        for limit, ending, changed in ((1, ", so any remaining projects were not tried", []), (2, "", [("gemini",)])):
+        for limit, ending, changed in (
+            (1, ", so any remaining projects were not tried", []),
+            (2, ". The rest is done, so repeat it only for the named projects", [("gemini",)]),
+        ):
             owner.execute("ALTER SEQUENCE timeouts RESTART")
             monkeypatch.setattr("postseal.registry.operation.MAX_BUSY_PROJECTS", limit)
-            with pytest.raises(DatabaseBusy, match=f"in acme/apollo{ending}\nThe change may be partly done"):
+            with pytest.raises(DatabaseBusy, match=f"pg_locks.* in acme/apollo{ending}\nThe change may be partly done"):
                 run_operation(access, operation, filters)
             assert owner.execute("SELECT project FROM audit_events").fetchall() == changed
             assert owner.execute("SELECT last_value FROM timeouts").fetchone() == (1,)
         owner.execute("DROP FUNCTION pg_temp.fail CASCADE; DROP SEQUENCE timeouts")
     assert sum(document_of(run_operation(access, operation, filters)).values()) == 2
+
+
+@pytest.mark.parametrize("is_fenced", [True, False])
+def test_a_fenced_or_capped_project_is_not_called_done(
+    access: Access, monkeypatch: pytest.MonkeyPatch, is_fenced: bool
+):
+    new_recipient(access).kill()
+    new_recipient(access, tenant="other", project="gemini").kill(2)
+    with as_owner(access) as owner:
+        if is_fenced:
+            owner.execute("INSERT INTO fences VALUES ('other', 'leaving', gen_random_uuid(), 2)")
+        else:
+            monkeypatch.setattr("postseal.delivery.dead_letters.MAX_COUNTED", 1)
+        owner.execute(LOCK_APOLLO)
+        with pytest.raises(DatabaseBusy, match="in acme/apollo\nThe change may be partly done"):
+            run_operation(access, redrive_all, RedriveAll(), None)
+        owner.execute("DROP FUNCTION pg_temp.fail CASCADE; DROP SEQUENCE timeouts")

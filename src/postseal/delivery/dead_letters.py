@@ -646,6 +646,8 @@ async def _change_all(
         with operator.skip_if_blocked(tenant, project):
             while left and not scan.is_done:
                 left -= await operator.for_tenant(tenant).transact(run_batch, project, scan, left)
+        if not left:
+            operator.warnings.add(f"a project reached the limit of {MAX_COUNTED:,} dead letters, so more may remain")
     return counts
 
 

@@ -685,7 +685,11 @@ class Operation(Generic[In, Out]):
             try:
                 result = await self.function(operator, request)
                 if operator.busy_projects:
-                    raise DatabaseBusy(_describe_timeouts(operator.busy_projects))
+                    problem = _describe_timeouts(operator.busy_projects)
+                    # A warning reports other unfinished work, such as a skipped tenant.
+                    if not operator.warnings and not getattr(request, "project", None):
+                        problem += ". The rest is done, so repeat it only for the named projects"
+                    raise DatabaseBusy(problem)
             except Unavailable as error:
                 if self.resumable:
                     error.add_note(PARTLY_DONE)
@@ -793,7 +797,7 @@ def out_of_scope() -> AdminError:
 
 
 def _describe_timeouts(projects: Collection[str]) -> str:
-    return f"a lock or a busy database stopped the change in {', '.join(sorted(projects))}"
+    return f"a lock (see pg_locks) or a busy database stopped the change in {', '.join(sorted(projects))}"
 
 
 def _forbidden(alternative: str = "") -> Refused:
