@@ -5,10 +5,12 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import keyring
 import pytest
+from keyring.backends.chainer import ChainerBackend
 from keyring.backends.fail import Keyring as NoKeyring
 from keyring.backends.null import Keyring as ForgetfulKeyring
 from keyrings.alt.file import PlaintextKeyring
@@ -131,11 +133,11 @@ def test_a_repeated_init_that_changes_the_option_is_told_to_keep_it(
 
 
 def test_an_init_without_the_option_works_after_ctrl_c_at_the_keyrings_prompt(
-    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    plane: Plane, ring: PlaintextKeyring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: every later `init` in this home used the keyring too."""
     home, code = Home(tmp_path / "home"), plane.invite("sensor")
-    monkeypatch.setattr(keyring, "set_password", Mock(side_effect=[KeyboardInterrupt, RuntimeError]))
+    monkeypatch.setattr(ring, "set_password", Mock(side_effect=[KeyboardInterrupt, RuntimeError]))
     with pytest.raises(KeyboardInterrupt):
         init(plane, home, code, uses_keyring=True)
     init(plane, home, code, uses_keyring=False)
@@ -339,3 +341,66 @@ def test_a_key_in_another_backend_is_not_called_lost_and_nothing_changes(
 def test_init_names_the_backend(plane: Plane, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     init(plane, Home(tmp_path / "home"), plane.invite("sensor"), uses_keyring=True)
     assert "keyrings.alt.file.PlaintextKeyring" in capsys.readouterr().err
+
+
+def detect(monkeypatch: pytest.MonkeyPatch, *backends: object) -> None:
+    """Act as if the library had found these backends by itself."""
+    monkeypatch.setattr("keyring.backend.get_all_keyring", lambda: backends)
+    monkeypatch.setattr("keyring.backend._limit", None)
+    monkeypatch.setattr("keyring.core._keyring_backend", ChainerBackend() if len(backends) > 1 else backends[0])
+
+
+def read_only_backend() -> Mock:
+    return Mock(priority=9, get_password=Mock(return_value=None), set_password=Mock(side_effect=NotImplementedError))
+
+
+@pytest.mark.parametrize("is_chained", [False, True])
+def test_no_new_key_goes_to_a_fallback_that_the_user_did_not_choose(
+    plane: Plane, kept_home: Path, ring: PlaintextKeyring, monkeypatch: pytest.MonkeyPatch, is_chained: bool
+):
+    stored, code = Path(str(ring.file_path)).read_bytes(), plane.invite("sensor", adds_key=True)
+    detect(monkeypatch, *[read_only_backend()] * is_chained, ring)
+    with Device(kept_home) as device:
+        for action in (lambda: init(plane, Home(kept_home), code, uses_keyring=False), device.rotate_key):
+            with pytest.raises(HomeUnusable, match=r"PlaintextKeyring.*PYTHON_KEYRING_BACKEND"):
+                action()
+        send(device, 1)  # A key that is already there stays usable.
+        assert device.status().conditions == []
+    assert Path(str(ring.file_path)).read_bytes() == stored
+
+
+def test_each_init_names_only_the_backend_that_holds_the_key(
+    plane: Plane,
+    tmp_path: Path,
+    ring: PlaintextKeyring,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+):
+    daemon = SimpleNamespace(priority=5, get_password=ring.get_password, set_password=ring.set_password)
+    detect(monkeypatch, read_only_backend(), daemon, ring)
+    for is_first in (True, False):
+        init(plane, Home(tmp_path / "home"), plane.invite("sensor", adds_key=not is_first), uses_keyring=is_first)
+        assert "(types.SimpleNamespace)" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("stop", ["SIGTERM", "Ctrl-C", "Ctrl-C in a sync"])
+def test_a_run_that_is_stopped_at_the_keyring_does_not_blame_the_network(
+    kept_home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, stop: str
+):
+    send(opened(kept_home), 1)
+    device, list_conditions = opened(kept_home), Home(kept_home).conditions.current
+    at_exit = list_conditions()
+
+    def hang(*_: str) -> None:
+        if stop == "SIGTERM":  # The signal's handler reports while the call still waits.
+            device._workers.receiver.report_interruption("a run was stopped")
+            at_exit.extend(list_conditions())
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(keyring, "get_password", hang)
+    monkeypatch.setattr(device, "_sync_now", Mock(side_effect=lambda *_: device.rotate_key()))
+    run = device.sync if "sync" in stop else lambda: device.receive(print)
+    with pytest.raises(KeyboardInterrupt):
+        run()
+    [condition] = at_exit or list_conditions()
+    assert "waited for the system's keyring. Answer its unlock dialog" in str(condition)

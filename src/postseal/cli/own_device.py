@@ -38,7 +38,7 @@ from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.home import TRANSPORT, Condition, Home, condition_log, file_error
 from postseal.device.http import HttpClient, Session
-from postseal.device.identity import Identity, KeyStore, name_keyring, read_identity
+from postseal.device.identity import Identity, KeyStore, read_identity
 from postseal.device.repair import can_repair, list_losses
 from postseal.device.report import send_fault_from_snapshot
 from postseal.device.results import WAITING, Results
@@ -287,8 +287,9 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         if not (is_repeat and isinstance(error, CodeRefused | Unreachable)):
             raise
         say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
-    if args.keyring and not is_repeat:
-        say(f"the private key is in the system's keyring ({name_keyring()})")
+    with suppress(DeviceError):  # The enrolment is complete. The status shows a keyring that fails now.
+        if exists(home.keyring) and not is_repeat and (new := _find_identity(home, keys)):
+            say(f"the private key is in the system's keyring ({KeyStore(home).name_backend(new.keyid)})")
     if is_renamed:
         has_pending = any(stream.pending for stream in Device.inspect(home.root).streams)
         say(f"this home was {was}" + (": pending events are sent under the new name" if has_pending else ""))

@@ -24,7 +24,14 @@ from postseal.device.home import (
     file_error,
 )
 from postseal.device.http import Backoff
-from postseal.device.identity import NO_DEVICE, REFUSALS, KeyStore, read_identity
+from postseal.device.identity import (
+    KEYRING_ADVICE,
+    NO_DEVICE,
+    REFUSALS,
+    KeyStore,
+    is_waiting_for_keyring,
+    read_identity,
+)
 from postseal.device.logs import log
 from postseal.device.outbox import MAX_PENDING, Outbox
 from postseal.device.receive import ReceiveReport
@@ -356,7 +363,10 @@ class Device:
             pending = sum(stream.pending for stream in self.outbox.streams())
             if pending and not self._home.conditions.get("sending"):
                 text = f"sending: a sync was stopped before it had a result (pending events: {pending})"
-                self._home.conditions.report("sending", "interrupted", text, INTERRUPTED_ADVICE)
+                advice = INTERRUPTED_ADVICE
+                if is_waiting_for_keyring():
+                    advice = f"The process waited for the system's keyring. {KEYRING_ADVICE}"
+                self._home.conditions.report("sending", "interrupted", text, advice)
 
     @hides_locals
     def status(self) -> Status:

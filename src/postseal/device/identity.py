@@ -8,8 +8,8 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, fields
 from functools import partial
 from http import HTTPStatus
@@ -46,6 +46,11 @@ KEYRING_SERVICE: Final = "postseal"
 KEYRING_NOTICE_S: Final = 3.0
 KEYRING_CHECK_S: Final = 10.0  # How long the status or a repair waits for the keyring.
 KEYRING_ADVICE: Final = "Answer its unlock dialog, or restart its daemon."
+KEYRING_INTERRUPTED: Final = "The call was waiting for the system's keyring."
+NO_FALLBACK: Final = (
+    "Start the system's keyring. On Linux, use the user's D-Bus session, which cron and ssh may lack."
+    " To accept the fallback, set PYTHON_KEYRING_BACKEND to its name."
+)
 NO_SESSION: Final = (
     "The key may be intact: under cron or ssh, a process may lack the user's D-Bus session."
     f" Check the backend with `keyring diagnose`. If the key is lost: {NEW_CODE}"
@@ -109,7 +114,8 @@ class KeyStore:
         """Create a key, store it durably, and read it back: some keyrings accept a key and keep nothing."""
         key = SigningKey(ed25519.generate())
         if self._keyring:
-            self._call_keyring("set_password", key.keyid, base64.b64encode(key.seed).decode("ascii"))
+            with self._using_keyring():
+                self._store_in_keyring(key)
         else:
             try:
                 make_private_folder(self._folder)
@@ -146,10 +152,8 @@ class KeyStore:
         try:
             if not self._keyring:
                 key = SigningKey(ed25519.seed_from_pem(read_private(file, MAX_KEY_BYTES)))
-            elif (text := self._call_keyring("get_password", keyid)) is not None:
-                key = SigningKey(base64.b64decode(text))
             else:
-                raise KeyUnusable(f"the system's keyring ({name_keyring()}) has no key {keyid}", NO_SESSION)
+                key = SigningKey(base64.b64decode(self._read_from_keyring(keyid)))
             if key.keyid != keyid:
                 raise ValueError("wrong key id")
         except NotPrivate as error:
@@ -193,14 +197,45 @@ class KeyStore:
             return self.find_promptly(keyid).sign(payload) != signature
         return False
 
-    def _call_keyring(self, function: str, *args: str) -> str | None:
+    def name_backend(self, keyid: str) -> str:
+        """Return the name of the keyring backend that holds a key."""
+        with self._using_keyring():
+            return next(name for name, each in self._list_backends() if each.get_password(KEYRING_SERVICE, keyid))
+
+    def _list_backends(self) -> list[tuple[str, Any]]:
+        """Return the keyring backends of this process with their names, the preferred one first."""
+        backend = self._keyring.get_keyring()
+        chain = getattr(backend, "backends", [backend])  # The library chains the backends if it finds several.
+        return [(f"{type(each).__module__}.{type(each).__name__}", each) for each in chain]
+
+    def _read_from_keyring(self, keyid: str) -> str:
+        with self._using_keyring():
+            if (text := self._keyring.get_password(KEYRING_SERVICE, keyid)) is None:
+                names = ", ".join(name for name, _ in self._list_backends())
+                raise KeyUnusable(f"the system's keyring ({names}) has no key {keyid}", NO_SESSION)
+            return text
+
+    def _store_in_keyring(self, key: SigningKey) -> None:
+        """Use the first writable backend, but refuse a fallback that the user did not choose."""
+        for name, backend in self._list_backends():
+            # The library recommends a priority of 1 or more. A chosen backend is not among the detected instances.
+            if 0 < backend.priority < 1 and backend in self._keyring.backend.get_all_keyring():
+                raise HomeUnusable(f"a new key was not stored: the fallback keyring {name} may be unsafe", NO_FALLBACK)
+            with suppress(NotImplementedError):  # The backend is read-only.
+                backend.set_password(KEYRING_SERVICE, key.keyid, base64.b64encode(key.seed).decode("ascii"))
+                return
+
+    @contextmanager
+    def _using_keyring(self) -> Generator[None]:
         """Wait without a limit, because a person may have to enter a password."""
         keyring, notice = self._keyring, None
         with suppress(Unreachable):  # The call also works without a thread for the notice.
             notice = start_timer(KEYRING_NOTICE_S, log.warning, f"waiting for the system's keyring. {KEYRING_ADVICE}")
         try:
             _keyring_calls[threading.get_ident()] = time.monotonic()
-            return getattr(keyring, function)(KEYRING_SERVICE, *args)
+            yield
+        except HomeUnusable:
+            raise
         except Exception as error:  # noqa: BLE001 - backends raise their own errors
             if isinstance(error, keyring.errors.NoKeyringError):
                 with suppress(Exception):  # The library looks for a backend only once, but a daemon may start later.
@@ -208,17 +243,18 @@ class KeyStore:
                     keyring.core.init_backend(keyring.core.recommended)
             advice = "Start and unlock it, and check its backend with `keyring diagnose`."
             raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}", advice) from None
+        except BaseException as error:
+            error.add_note(KEYRING_INTERRUPTED)
+            raise
         finally:
             _keyring_calls.pop(threading.get_ident(), None)
             if notice:
                 notice.cancel()
 
 
-def name_keyring() -> str:
-    """Return the classes of the keyring backends that this process uses, the preferred one first."""
-    backend = import_module("keyring").get_keyring()
-    chain = getattr(backend, "backends", [backend])  # The library chains the backends if it finds several.
-    return ", ".join(f"{type(each).__module__}.{type(each).__name__}" for each in chain)
+def is_waiting_for_keyring() -> bool:
+    """Whether a thread waits for the keyring, or the exception being handled has interrupted such a wait."""
+    return bool(_keyring_calls) or KEYRING_INTERRUPTED in getattr(sys.exception(), "__notes__", ())
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ from postseal.device.failures import RETRY_OVERDUE_S, Failures
 from postseal.device.handling import CANCEL_ADVICE, Attempt, Watcher, end_overdue_orphan
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_NAME, Backoff, HttpClient
-from postseal.device.identity import Renewer, read_identity
+from postseal.device.identity import KEYRING_ADVICE, Renewer, is_waiting_for_keyring, read_identity
 from postseal.device.logs import log
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import LONGEST_PAUSE_S
@@ -208,7 +208,10 @@ class Receiver:
 
     def report_interruption(self, cause: str) -> None:
         """Report an abandoned call. A short run may end before any request times out, and would leave no condition."""
-        if "receiving" not in self._conditions.logged:
+        if is_waiting_for_keyring():
+            text = f"receiving: {cause} while it waited for the system's keyring"
+            self._conditions.report("claiming", "interrupted", text, KEYRING_ADVICE)
+        elif "receiving" not in self._conditions.logged:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
 
