@@ -19,7 +19,7 @@ from plane import BOOT_ID, Opened, Plane, require_once, run_program, send
 from postseal.cli import own_device
 from postseal.device import Device, Event, HomeUnusable, enrolment
 from postseal.device.home import FileLock, Home
-from postseal.device.identity import KEYRING_SERVICE
+from postseal.device.identity import KEYRING_SERVICE, KeyStore, read_identity
 from postseal.device.repair import list_losses
 from postseal.device.results import Result
 from postseal.device.store import Store
@@ -227,13 +227,17 @@ def test_a_send_that_waits_for_the_keyring_says_so_and_holds_no_lock(
     assert was_locked == [False]
 
 
-@pytest.mark.parametrize("needs_repair", [False, True])
-def test_the_status_names_a_silent_keyring(kept_home: Path, monkeypatch: pytest.MonkeyPatch, needs_repair: bool):
+def test_the_signature_check_of_a_repair_outwaits_an_unlock_dialog(kept_home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Without the check, a repair could keep a damaged copy of an event instead of the intact one."""
     with Device(kept_home) as device:
-        device.send("acme.large", {"text": "x" * 20_000})  # A repair checks the signatures of large events.
-    if needs_repair:
-        with Home(kept_home).database.open("r+b") as database:
-            database.write(bytes(16))
+        keyid = read_identity(device._store).keyid
+    monkeypatch.setattr("postseal.device.identity.call_within", Mock(side_effect=HomeUnusable("silent")))
+    assert KeyStore(Home(kept_home)).is_signature_wrong(b"{}", keyid, bytes(64))
+
+
+def test_the_status_names_a_silent_keyring(kept_home: Path, monkeypatch: pytest.MonkeyPatch):
+    with Device(kept_home) as device:
+        device.send("acme.note", {})
     waiting, unlocked, caller = list[threading.Thread](), threading.Event(), threading.current_thread()
 
     def wait(*_: str) -> None:
@@ -242,7 +246,7 @@ def test_the_status_names_a_silent_keyring(kept_home: Path, monkeypatch: pytest.
         unlocked.wait()
 
     with monkeypatch.context() as patched:
-        patched.setattr("postseal.device.identity.KEYRING_CHECK_S", 0.0, raising=False)
+        patched.setattr("postseal.device.identity.KEYRING_CHECK_S", 0.0)
         patched.setattr(keyring, "get_password", wait)
         try:
             status = Device.inspect(kept_home)

@@ -44,7 +44,7 @@ from postseal.wire.identity import PlainCredential, generate_credential, parse_c
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
 KEYRING_NOTICE_S: Final = 3.0
-KEYRING_CHECK_S: Final = 10.0  # How long the status or a repair waits for the keyring.
+KEYRING_CHECK_S: Final = 10.0  # How long the status waits for the keyring.
 KEYRING_ADVICE: Final = "Answer its unlock dialog, or restart its daemon."
 KEYRING_INTERRUPTED: Final = "The call was waiting for the system's keyring."
 NO_FALLBACK: Final = (
@@ -192,9 +192,12 @@ class KeyStore:
         return failures
 
     def is_signature_wrong(self, payload: bytes, keyid: str, signature: bytes) -> bool:
-        """Whether the key gives the payload another signature. False if the key is unusable."""
+        """Whether the key gives the payload another signature. False if the key is unusable.
+
+        This waits for a silent keyring, because a repair without the check could keep a damaged copy of an event.
+        """
         with suppress(DeviceError):
-            return self.find_promptly(keyid).sign(payload) != signature
+            return self.find(keyid).sign(payload) != signature
         return False
 
     def name_backend(self, keyid: str) -> str:
