@@ -330,7 +330,7 @@ def test_a_locked_project_is_tried_once_is_named_and_does_not_stop_the_others(
         owner.execute(LOCK_APOLLO)
         for limit, ending, changed in (
             (1, ", so any remaining projects were not tried", []),
-            (2, ". The rest is done, so repeat it only for the named projects", [("gemini",)]),
+            (2, ". The other projects are done. Repeat the change for the named projects", [("gemini",)]),
         ):
             owner.execute("ALTER SEQUENCE timeouts RESTART")
             monkeypatch.setattr("postseal.registry.operation.MAX_BUSY_PROJECTS", limit)
@@ -354,6 +354,6 @@ def test_a_fenced_or_capped_project_is_not_called_done(
         else:
             monkeypatch.setattr("postseal.delivery.dead_letters.MAX_COUNTED", 1)
         owner.execute(LOCK_APOLLO)
-        with pytest.raises(DatabaseBusy, match="in acme/apollo\nThe change may be partly done"):
+        with pytest.raises(DatabaseBusy, match=r"in acme/apollo\. Other projects may be unfinished too"):
             run_operation(access, redrive_all, RedriveAll(), None)
         owner.execute("DROP FUNCTION pg_temp.fail CASCADE; DROP SEQUENCE timeouts")

@@ -346,7 +346,7 @@ ORDER BY created_at DESC, credential_id DESC LIMIT %(limit)s
     atomic=False,
     resumable=True,
     command="credential revoke TENANT --all",
-    confirm="Revoke all matching credentials in {scope}?",
+    confirm="Revoke all matching credentials of tenant {tenant}?",
     show="{revoked} revoked",
 )
 async def revoke_credentials(operator: Operator, request: CredentialFilter) -> Revoked:

@@ -687,8 +687,10 @@ class Operation(Generic[In, Out]):
                 if operator.busy_projects:
                     problem = _describe_timeouts(operator.busy_projects)
                     # A warning reports other unfinished work, such as a skipped tenant.
-                    if not operator.warnings and not getattr(request, "project", None):
-                        problem += ". The rest is done, so repeat it only for the named projects"
+                    if operator.warnings:
+                        problem += ". Other projects may be unfinished too"
+                    elif not getattr(request, "project", None):
+                        problem += ". The other projects are done. Repeat the change for the named projects"
                     raise DatabaseBusy(problem)
             except Unavailable as error:
                 if self.resumable:
