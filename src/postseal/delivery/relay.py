@@ -53,7 +53,7 @@ SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
 BROADCAST_RETRY_S: Final = 5.0
 SKIP_LOCKED_FOR_S: Final = 10.0
-"""After a timeout, batches omit the project of a destination that is still locked. After this time they wait again."""
+"""How long after a timeout the relay skips the projects that have a locked destination."""
 WAKE_EVERY_S: Final = 2.0
 MAX_WOKEN_DESTINATIONS: Final = 100
 """Per tenant and pass. This bounds the cost of a tenant with many blocked destinations."""
@@ -430,7 +430,7 @@ SELECT delivery, project, destination, idempotency_key, data::text, attempt_limi
 
 # `oldest` has the first new intent of each project, then the second of each, and so on. Projects are in a random order,
 # because the batch may be too small for all of them.
-# A project's new intents keep their order. Its part therefore ends before the first that another relay has locked.
+# To keep their order, the batch takes a project's new intents only up to the first that another relay has locked.
 TAKE_INTENTS: LiteralString = """
 WITH again AS MATERIALIZED (
     SELECT * FROM intents
