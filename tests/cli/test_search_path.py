@@ -78,14 +78,35 @@ async def test_the_service_resolves_no_name_with_the_path_of_a_poolers_session(p
         assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
 
 
-def test_the_owner_refuses_a_pooler_if_another_role_can_plant_overloads(pooled: Access):
+@pytest.mark.parametrize(
+    "change",
+    [
+        "GRANT CREATE ON SCHEMA public TO postseal_enqueue",
+        "GRANT CREATE ON DATABASE {database} TO postseal_enqueue",
+        "ALTER FUNCTION public.unnest OWNER TO postseal_enqueue",
+        "ALTER SCHEMA public OWNER TO postseal_enqueue; REVOKE CREATE ON SCHEMA public FROM postseal_enqueue",
+    ],
+)
+def test_the_owner_refuses_a_pooler_if_another_role_can_plant_overloads(pooled: Access, change: str):
     plant_overloads(pooled)
     with psycopg.connect(pooled.owner, autocommit=True) as owner:
-        owner.execute("GRANT CREATE ON SCHEMA public TO postseal_enqueue")
-    with pytest.raises(StartupError, match=r"schema public\. Connect to PostgreSQL directly"):
+        owner.execute(change.format(database=owner.info.dbname).encode())
+    with pytest.raises(StartupError, match="Connect to PostgreSQL directly"):
         pooled.migrate()
     pooled.check()
     assert replace(pooled, owner=f"{pooled.owner} options='-c search_path=pg_catalog'").migrate() == []
+
+
+@pytest.mark.parametrize("command", ["migrate --plan", "restore --from {}", "tenant delete acme --yes --reason test"])
+def test_commands_read_nothing_from_a_schema_that_another_role_named_postseal(
+    on_database: Cli, empty: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+):
+    assert on_database("backup", "--to", tmp_path / "backup").code == 0
+    with psycopg.connect(empty.owner, autocommit=True) as owner:
+        owner.execute("CREATE SCHEMA postseal AUTHORIZATION postseal_enqueue")
+        owner.execute("CREATE VIEW postseal.schema_migrations AS SELECT 1 / 0 AS version, '' AS name")
+    monkeypatch.setenv("POSTSEAL_DATABASE_URL", empty.owner)
+    assert "owner is postseal_enqueue" in on_database(*command.format(tmp_path / "backup").split()).err
 
 
 def test_a_migration_restores_the_search_path(empty: Access):

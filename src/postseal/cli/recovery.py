@@ -32,7 +32,7 @@ from postseal.cli.output import (
 from postseal.cli.program import parse_folder
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, limiting_wait
 from postseal.database.embedded import Home, home_of, make_data_folder
-from postseal.database.migrate import pending, reset_role_settings, restore_grants
+from postseal.database.migrate import pending, require_schema_owner, reset_role_settings, restore_grants
 from postseal.database.pool import Part
 from postseal.errors import StartupError
 from postseal.process import explaining_interruption, run_until_signal
@@ -384,6 +384,7 @@ def _print_plan(session: Session) -> None:
         connect_at_startup(access.owner) as connection,
         limiting_wait(connection),
     ):
+        require_schema_owner(connection, access.prefix)
         migrations = pending(connection)
         grants = 0 if migrations else restore_grants(connection, access.prefix, is_dry_run=True)
     if session.as_json:

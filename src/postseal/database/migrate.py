@@ -127,7 +127,10 @@ WRONG_OWNER = (
 
 
 def require_schema_owner(connection: psycopg.Connection, prefix: str) -> None:
-    """Raise StartupError if the schema exists and belongs to another role than the prefix's owner."""
+    """Raise StartupError if the schema exists and belongs to another role than the prefix's owner.
+
+    Call this before reading from the schema. Another role's views would run its code with this login's privileges.
+    """
     for (owner,) in connection.execute(SCHEMA_OWNER):
         if owner == f"{prefix}_owner":
             continue

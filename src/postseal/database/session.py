@@ -229,10 +229,19 @@ def require_login(conninfo: str, login: str) -> None:
         )
 
 
-FIND_SHARED_SCHEMA: LiteralString = """
-SELECT nspname, rolname FROM pg_namespace n, pg_roles r
-WHERE nspname = ANY (%s) AND has_schema_privilege(r.oid, n.oid, 'CREATE')
-  AND rolname !~ '^pg_' AND NOT pg_has_role(r.oid, session_user, 'MEMBER')
+# Finds a role that has objects in the search path or can add some. A missing schema, such as "$user", can be created.
+# Members of this login have nothing to gain, and the owner of our own schema is trusted.
+FIND_ROLE_IN_PATH: LiteralString = """
+SELECT rolname FROM pg_roles r
+WHERE rolname !~ '^pg_' AND NOT pg_has_role(r.oid, session_user, 'MEMBER')
+  AND NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'postseal' AND nspowner = r.oid)
+  AND (has_database_privilege(r.oid, current_database(), 'CREATE') OR EXISTS (
+      SELECT FROM pg_namespace n
+      WHERE nspname = ANY (%s) AND (nspowner = r.oid OR has_schema_privilege(r.oid, n.oid, 'CREATE') OR EXISTS (
+          SELECT FROM pg_depend contained JOIN pg_shdepend owned USING (classid, objid)
+          WHERE contained.refobjid = n.oid AND owned.refobjid = r.oid AND owned.deptype = 'o'
+      ))
+  ))
 ORDER BY rolcanlogin DESC LIMIT 1
 """
 
@@ -242,15 +251,15 @@ def require_safe_path(conninfo: str, connection: psycopg.Connection) -> None:
 
     The service's roles are exempt, because they set the search path in each transaction.
     """
-    if _find_roles_file(conninfo):
+    if _find_roles_file(conninfo) or connection.execute("SHOW search_path").fetchone() == ("pg_catalog",):
         return
     with connection.transaction():
         [[path]] = connection.execute("SELECT pg_catalog.current_schemas(false)")
         connection.execute(SET_CATALOG_PATH)
-        for schema, role in connection.execute(FIND_SHARED_SCHEMA, [path]):
+        for [role] in connection.execute(FIND_ROLE_IN_PATH, [path]):
             raise StartupError(
-                f"Behind a connection pooler, this command could run functions that {role} creates in the schema "
-                f"{schema}. Connect to PostgreSQL directly, or set this login's search_path to pg_catalog."
+                f"Behind a connection pooler, this command could run functions of the role {role}. "
+                "Connect to PostgreSQL directly, or set this login's search_path to pg_catalog."
             )
 
 

@@ -42,6 +42,7 @@ from postseal.database.migrate import (
     RESTORE_UNFINISHED,
     migrations,
     pending,
+    require_schema_owner,
     schema_version,
 )
 from postseal.database.pool import Part, connect
@@ -444,6 +445,7 @@ def check_files(archive: Path, manifest: Manifest) -> None:
 def require_unused(access: Access) -> None:
     """Raise ArchiveError if the database has tenants, platform audit events or sessions of the service's roles."""
     with connect_at_startup(access.owner) as connection, limiting_wait(connection):
+        require_schema_owner(connection, access.prefix)
         if schema_version(connection) and connection.execute(IN_USE).fetchone() == (True,):
             raise ArchiveError(NOT_EMPTY.format(connection.info.dbname))
         _require_no_service(access, connection.execute(CONNECTED_ROLES).fetchall())
