@@ -158,6 +158,15 @@ DELETE_LOGIN: LiteralString = "DELETE FROM enqueue_logins WHERE tenant = %(tenan
 OTHER_TENANTS: LiteralString = """
 SELECT tenant FROM enqueue_logins WHERE login = %s AND login = pg_get_userbyid(role) AND tenant <> %s ORDER BY tenant
 """
+# Membership counts even without inheritance, because the login can use SET ROLE.
+FIND_WIDER_PRIVILEGES: LiteralString = """
+SELECT 1 FROM pg_roles
+WHERE pg_has_role(%(login)s::name, oid, 'MEMBER')
+  AND (has_database_privilege(oid, current_database(), 'CREATE') OR EXISTS (
+      SELECT FROM unnest(ARRAY['payloads', 'credentials']) AS name
+      WHERE has_any_column_privilege(oid, name, 'SELECT, INSERT, UPDATE')
+  ))
+"""
 INSERT_LOGIN: LiteralString = """
 INSERT INTO enqueue_logins (login, tenant, projects, role)
 VALUES (%(login)s, %(tenant)s, %(projects)s, to_regrole(quote_ident(%(login)s))) ON CONFLICT DO NOTHING
@@ -202,6 +211,11 @@ async def allow_login(operator: Operator, request: NewLogin) -> Login:
     cursor = await operator.connection.execute(OTHER_TENANTS, [request.login, operator.tenant])
     if others := ", ".join([tenant async for (tenant,) in cursor]):
         operator.warnings.add(f"login {request.login!r} may also insert intents for other tenants ({others})")
+    if await operator.execute(FIND_WIDER_PRIVILEGES, request):
+        operator.warnings.add(
+            f"login {request.login!r} is not confined to these projects, because it can create schemas or use "
+            "postseal's tables: revoke those privileges, or use another login"
+        )
     projects = sorted(set(request.projects))
     await _delete_login(operator, request)
     if not await operator.execute(INSERT_LOGIN, request, projects=projects):
