@@ -353,7 +353,7 @@ def test_commands_name_the_role_that_must_own_the_schema(on_database: Cli, acces
         report = on_database("verify").out
         owner.execute(f"ALTER SCHEMA postseal OWNER TO postseal_owner; DROP ROLE {login}".encode())
     assert [(run.code, "must belong to the role postseal_owner" in run.err) for run in runs] == [(1, True)] * 3
-    assert "must belong to the role <role_prefix>_owner" in report
+    assert "must belong to the role postseal_owner" in report
     assert "restorer_admin" not in report
 
 

@@ -12,7 +12,9 @@ import pytest
 from ran import Cli
 from running import on
 
-from fleet import enrol
+from applications import new_application
+from fleet import as_owner, enrol
+from postseal.database import migrate as migrations
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.migrate import migrate
 from postseal.database.pool import connect
@@ -97,7 +99,17 @@ def test_the_owner_refuses_a_pooler_if_another_role_can_plant_overloads(pooled: 
     assert replace(pooled, owner=f"{pooled.owner} options='-c search_path=pg_catalog'").migrate() == []
 
 
-@pytest.mark.parametrize("command", ["migrate --plan", "restore --from {}", "tenant delete acme --yes --reason test"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "migrate --plan",
+        "restore --from {}",
+        "backup --to {}-2",
+        "verify",
+        "archive --to {} --older-than-days 1",
+        "tenant delete acme --yes --reason test",
+    ],
+)
 def test_commands_read_nothing_from_a_schema_that_another_role_named_postseal(
     on_database: Cli, empty: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ):
@@ -106,7 +118,38 @@ def test_commands_read_nothing_from_a_schema_that_another_role_named_postseal(
         owner.execute("CREATE SCHEMA postseal AUTHORIZATION postseal_enqueue")
         owner.execute("CREATE VIEW postseal.schema_migrations AS SELECT 1 / 0 AS version, '' AS name")
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", empty.owner)
-    assert "owner is postseal_enqueue" in on_database(*command.format(tmp_path / "backup").split()).err
+    ran = on_database(*command.format(tmp_path / "backup").split())
+    assert (ran.code, "owner is postseal_enqueue" in ran.out + ran.err) == (1, True)
+
+
+@pytest.mark.parametrize("step", ["_lock", "_create_roles"])
+def test_a_migration_refuses_a_schema_that_appears_while_it_runs(
+    empty: Access, monkeypatch: pytest.MonkeyPatch, step: str
+):
+    run_step = getattr(migrations, step)
+
+    def plant_first(*arguments: object, **options: object) -> object:
+        with psycopg.connect(empty.owner, autocommit=True) as owner:
+            owner.execute("CREATE SCHEMA postseal AUTHORIZATION postseal_enqueue")
+            owner.execute("GRANT ALL ON SCHEMA postseal TO PUBLIC")
+            owner.execute("CREATE VIEW postseal.schema_migrations AS SELECT 1 / 0 AS version, '' AS name")
+        return run_step(*arguments, **options)
+
+    monkeypatch.setattr(migrations, step, plant_first)
+    with pytest.raises(StartupError, match="owner is postseal_enqueue"):
+        empty.migrate()
+
+
+@pytest.mark.parametrize("grant", ["CREATE ON DATABASE {database}", "postseal_owner", "postseal_ingest"])
+def test_login_allow_warns_of_privileges_beyond_intents(on_database: Cli, access: Access, grant: str):
+    enrol(access)
+    with new_application(access) as application, as_owner(access) as owner:
+        allow = ("login", "allow", "acme", application.login, "--project", "apollo")
+        before, grant = on_database(*allow), grant.format(database=owner.info.dbname)
+        owner.execute(f'ALTER ROLE "{application.login}" NOINHERIT; GRANT {grant} TO "{application.login}"'.encode())
+        after = on_database(*allow)
+        owner.execute(f'REVOKE {grant} FROM "{application.login}"'.encode())
+    assert [(run.code, "is not confined" in run.err) for run in (before, after)] == [(0, False), (0, True)]
 
 
 def test_a_migration_restores_the_search_path(empty: Access):

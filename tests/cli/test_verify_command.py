@@ -63,7 +63,7 @@ def test_verify_does_not_migrate_an_embedded_database(cli: Cli, run_folder: Path
     home = run_folder / f"verify-{os.getpid()}"
     monkeypatch.setenv("POSTSEAL_DATA_DIR", str(home))
     assert "manifest" in cli("restore", "--from", home).why  # creates a database without a schema
-    assert cli("verify").out.startswith("schema: version 0, expected ")
+    assert cli("verify").out.startswith("schema: the database has no postseal schema")
     assert cli("migrate").code == 0
     assert cli("verify").text.startswith("all invariants hold: streams 0, ")
     assert not is_running(home)

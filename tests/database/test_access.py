@@ -137,7 +137,7 @@ async def test_unusual_defaults_do_not_reach_a_session(access: Access, monkeypat
         assert blocking.execute(query, values).fetchall() == []
     async with await connect(access.of(Part.INGEST), prepare=False) as connection:
         assert await (await connection.execute(query, values)).fetchall() == []
-    assert (await verify(access.owner)).violations == []
+    assert (await verify(access)).violations == []
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ def extra_migration(monkeypatch: pytest.MonkeyPatch, text: str) -> Generator[Non
 
 def version(access: Access) -> int:
     with as_owner(access) as owner:
-        return schema_version(owner)
+        return schema_version(owner, access.prefix)
 
 
 def test_all_migrations_apply_and_every_role_gets_a_private_password(empty: Access):
@@ -270,7 +270,7 @@ def test_a_newer_schema_is_refused(access: Access):
         with pytest.raises(StartupError, match="upgrade postseal"):
             migrate(owner, prefix=access.prefix, passfile=access.passfile)
         with pytest.raises(StartupError, match="upgrade postseal"):
-            require_current_schema(owner)
+            require_current_schema(owner, access.prefix)
 
 
 @pytest.mark.parametrize("last", [1, 8])
@@ -287,9 +287,9 @@ def test_an_older_schema_is_refused_until_it_is_migrated(access: Access, monkeyp
     enrol(access)
     with as_owner(access) as owner, extra_migration(monkeypatch, "CREATE TABLE more (n int)"):
         with pytest.raises(StartupError, match="run `postseal migrate`"):
-            require_current_schema(owner)
+            require_current_schema(owner, access.prefix)
         assert [m.version for m in access.migrate()] == [LATEST + 1]
-        require_current_schema(owner)
+        require_current_schema(owner, access.prefix)
         assert owner.execute("SELECT count(*) FROM devices").fetchone() == (1,)
 
 
@@ -341,7 +341,7 @@ def test_an_interrupted_index_is_rebuilt(access: Access, monkeypatch: pytest.Mon
                 access.migrate()
         with as_owner(access) as owner:
             assert owner.execute(VALID).fetchone() == (False,)
-            assert schema_version(owner) == LATEST
+            assert schema_version(owner, access.prefix) == LATEST
             assert [m.version for m in access.migrate()] == [LATEST + 1]
             assert owner.execute(VALID).fetchone() == (True,)
 
@@ -419,7 +419,7 @@ def test_a_frozen_migration_releases_its_locks(access: Access, monkeypatch: pyte
     """Every command takes the advisory lock on an embedded database, even with nothing to migrate."""
     monkeypatch.setattr(module, "IDLE_IN_TRANSACTION_TIMEOUT", "300ms")
 
-    def freeze(connection: psycopg.Connection[Any]) -> None:
+    def freeze(connection: psycopg.Connection[Any], _prefix: str) -> None:
         connection.execute(last.encode())
         monkeypatch.undo()
         assert access.migrate() == []
@@ -487,7 +487,7 @@ def test_an_application_cannot_log_in_as_its_group_or_change_its_neighbours(empt
             with pytest.raises(psycopg.OperationalError, match="not permitted to log in"):
                 psycopg.connect(empty.owner, user=group, password="mine")
             owner.execute(f"ALTER ROLE {group} LOGIN".encode())
-            assert group in str(asyncio.run(verify(empty.owner)).violations)
+            assert group in str(asyncio.run(verify(empty)).violations)
             empty.migrate()
 
 
@@ -574,4 +574,4 @@ async def test_migrating_all_hot_tables_under_load_loses_nothing(access: Access,
             await asyncio.gather(sending_on, return_exceptions=True)
         load.require_all_stored()
     with as_owner(access) as owner:
-        assert schema_version(owner) == LATEST + 1
+        assert schema_version(owner, access.prefix) == LATEST + 1

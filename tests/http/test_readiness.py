@@ -864,7 +864,7 @@ def test_an_audit_sequence_that_is_behind_fails_readiness(site: Site, monkeypatc
         [[used]] = owner.execute("SELECT max(id) FROM audit_events").fetchall()
         owner.execute("SELECT setval('audit_events_id_seq', %s, false)", [used])
         assert "postseal migrate --advance-ids" in fault(site)
-        [violation] = asyncio.run(verify(site.access.owner)).violations
+        [violation] = asyncio.run(verify(site.access)).violations
         assert f"audit_events_id_seq is {used}, but {used} is in use" in str(violation)
         asyncio.run(advance_sequences(site.access))
         assert not fault(site)

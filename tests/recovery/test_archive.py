@@ -77,7 +77,7 @@ class History:
 
     async def violations(self) -> str:
         """Verify the database and the files."""
-        report = await verify(self.access.owner)
+        report = await verify(self.access)
         await archive.verify_parts(self.access.owner, await self.open(), report)
         return "\n".join(map(str, report.violations))
 
@@ -399,7 +399,7 @@ async def test_verify_reads_a_bucket_and_its_local_copy(history: History, s3: S3
         (history.folder / key).write_bytes(s3.objects.get(key).bytes())
     for key in ("acme/forged/audit_events.copy.gz", "acme-of-another-cell/part/manifest.json"):
         s3.objects.put(key, b"")
-    report = await verify(history.access.owner)
+    report = await verify(history.access)
     await archive.verify_parts(history.access.owner, await history.open(), report)
     assert (report.holds, report.unrecorded_parts) == (True, ["acme/forged"])
     s3.objects.put(keys[0], b"other")

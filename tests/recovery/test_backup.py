@@ -169,7 +169,7 @@ def test_a_read_only_primary_is_backed_up_and_verified_unless_it_is_one_of_sever
         with pytest.raises(StartupError, match="default_transaction_read_only is on"):
             back_up(replace(login, owner=make_conninfo(login.owner, host=f"{host},{host}")), archive)
         assert back_up(login, archive).rows["devices"] == 1
-        report = asyncio.run(verify(login.owner))
+        report = asyncio.run(verify(login))
         asyncio.run(verify_parts(login.owner, Folder(archive), report))
     assert report.holds
 
@@ -178,7 +178,7 @@ def test_a_table_of_another_role_is_named_with_a_remedy(access: Access, archive:
     with as_owner(access) as owner:
         owner.execute("CREATE TABLE notes (id serial, tenant text NOT NULL)")
     with reader(access, f"GRANT {access.prefix}_owner TO {{}}") as login:
-        [violation, _] = asyncio.run(verify(login.owner)).violations
+        [violation, _] = asyncio.run(verify(login)).violations
         assert "table notes: postgres OWNS" in violation.detail
         with pytest.raises(ArchiveError, match=r"postseal\.notes, which belongs to postgres.* another schema"):
             back_up(login, archive)

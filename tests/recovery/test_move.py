@@ -111,7 +111,7 @@ async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(
         assert isinstance(delivery, Enqueued)
         assert delivery.sequence == sequence
         for cell in (way.source, way.target):
-            assert (await verify(cell.owner)).violations == []
+            assert (await verify(cell)).violations == []
     assert rows_of(cells.source, "umbra") == neighbour
     assert not rows_of(cells.target, "umbra")
 

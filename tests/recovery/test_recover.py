@@ -70,7 +70,7 @@ def test_expired_leases_are_released_without_costing_an_attempt(healthy: Healthy
     with as_owner(copy) as owner:
         act = owner.execute("SELECT tenant, account, action, detail FROM audit_events ORDER BY id DESC").fetchone()
     assert act == ("acme", "os:operator", "lease.release", {"released": 2})
-    assert asyncio.run(verify(copy.owner)).violations == []
+    assert asyncio.run(verify(copy)).violations == []
     assert recovered(copy).released == 0
     assert dump(copy) == after
 
@@ -184,7 +184,7 @@ def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out
     first = asyncio.run(enqueue(2))
     assert first[0] > before_ms
     assert first + asyncio.run(enqueue(1)) == [first[0], first[0] + 1, first[0] + 2]
-    report = asyncio.run(verify(copy.owner))
+    report = asyncio.run(verify(copy))
     assert (report.violations, report.went_back) == ([], recovered(copy).went_back)
     assert report.went_back is not None
 

@@ -375,7 +375,7 @@ def test_an_archive_with_violations_needs_allow_violations(access: Access, incon
     assert restored.report.counts == {"highest_wrong": 1, "numbers_behind": 3}
     assert contents(target)["streams"] == contents(access)["streams"]
     assert [event["violations"] for event in events(target, "database.restore")] == [4]
-    assert asyncio.run(verify(target.owner)).counts == {"highest_wrong": 1}
+    assert asyncio.run(verify(target)).counts == {"highest_wrong": 1}
 
 
 def test_values_that_a_service_role_forged_do_not_prevent_a_restore(access: Access, archive: Path, target: Access):
@@ -423,7 +423,7 @@ def test_a_failed_restore_is_neither_backed_up_nor_verified(inconsistent: Path, 
         restore(target, inconsistent, "os:tester")
     with pytest.raises(ArchiveError, match="Repeat `postseal restore`"):
         back_up(target, tmp_path / "nightly")
-    [violation] = asyncio.run(verify(target.owner)).violations
+    [violation] = asyncio.run(verify(target)).violations
     assert "Repeat `postseal restore`" in str(violation)
 
 

@@ -46,7 +46,7 @@ async def test_a_deleted_tenant_leaves_only_its_name_and_cannot_move(cells: Cell
     assert rows_of(copy).keys() == {"tenants"}
     assert rows_of(copy, "umbra") == neighbour
     assert audited_deletion(copy) == [("deleting", "contract ended"), *[("deleted", "contract ended")] * 2]
-    assert (await verify(copy.owner)).violations == []
+    assert (await verify(copy)).violations == []
     async with running_service(cells.settings, copy) as service:
         with pytest.raises(Unavailable, match="was deleted"):
             await service.inbox.receive(device.inbound(device.envelope(1)))

@@ -1,6 +1,7 @@
 """`verify` passes a healthy database and finds each injected violation."""
 
 import asyncio
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from resource import RUSAGE_SELF, getrusage
@@ -297,7 +298,7 @@ BROKEN: dict[str, set[Found]] = {
 
 def verified(access: Access, signatures: Signatures = "all") -> Report:
     """The report on a database."""
-    return asyncio.run(verify(access.owner, signatures=signatures))
+    return asyncio.run(verify(access, signatures=signatures))
 
 
 def found(violation: Violation) -> Found:
@@ -307,7 +308,7 @@ def found(violation: Violation) -> Found:
 
 def test_healthy_database_passes_and_is_unchanged(healthy: Healthy):
     before, calls = dump(healthy.access), []
-    report = asyncio.run(verify(healthy.access.owner, progress=lambda *progress: calls.append(progress)))
+    report = asyncio.run(verify(healthy.access, progress=lambda *progress: calls.append(progress)))
     assert report.violations == []
     assert report.holds
     assert report.rows["identities"] == 19
@@ -321,7 +322,7 @@ async def test_a_change_to_all_tenants_leaves_no_violation(access: Access):
     """Regression: after such a change in the console, `verify` failed, and `restore` refused every new backup."""
     async with Database(access.of(Part.ADMIN), prepare=True) as admin:
         await create_tenant(Operator(admin, Settings(), "owner-1", None), NewTenant("acme"), "nonce")
-    assert (await verify(access.owner)).violations == []
+    assert (await verify(access)).violations == []
 
 
 def verify_broken(healthy: Healthy, statement: str) -> Report:
@@ -396,7 +397,7 @@ def test_checks_share_one_snapshot(copy: Access):
                 owner.execute("DELETE FROM identities")
         calls.append(check)
 
-    assert asyncio.run(verify(copy.owner, progress=break_it)).holds
+    assert asyncio.run(verify(copy, progress=break_it)).holds
     assert calls
     assert not verified(copy).holds
 
@@ -422,7 +423,7 @@ def test_snapshot_is_read_only(access: Access):
 
 def test_read_only_login_is_sufficient(copy: Access):
     auditor = f"t{uuid4().hex}"
-    login = make_conninfo(copy.owner, user=auditor, password=auditor, passfile="")
+    login = replace(copy, owner=make_conninfo(copy.owner, user=auditor, password=auditor, passfile=""))
     with as_owner(copy) as owner:
         owner.execute(sql.SQL("CREATE ROLE {} LOGIN PASSWORD {}").format(sql.Identifier(auditor), auditor))
         try:
@@ -434,13 +435,13 @@ def test_read_only_login_is_sufficient(copy: Access):
             owner.execute(sql.SQL("DROP ROLE {}").format(sql.Identifier(auditor)))
     for part in Part:
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
-            asyncio.run(verify(copy.of(part)))
+            asyncio.run(verify(replace(copy, owner=copy.of(part))))
 
 
 def test_connection_error_omits_the_password(access: Access):
     nowhere = make_conninfo(access.owner, dbname="nowhere", password="canary")
     with pytest.raises(StartupError, match=r"^cannot reach the database: [^\n]*$") as refused:
-        asyncio.run(verify(nowhere))
+        asyncio.run(verify(replace(access, owner=nowhere)))
     assert "canary" not in str(refused.value)
 
 
@@ -494,7 +495,7 @@ def test_concurrent_traffic_causes_no_violations(access: Access, tmp_path: Path,
                 tasks.create_task(_keep_sending(access, device, done))
             tasks.create_task(_keep_delivering(access, tmp_path, done))
             try:
-                return [await verify(access.owner) for _ in range(times)]
+                return [await verify(access) for _ in range(times)]
             finally:
                 done.set()
 

@@ -45,7 +45,7 @@ def test_commands_give_up_on_a_frozen_server(archive: Path, monkeypatch: pytest.
     with own_server() as server, ThreadPoolExecutor() as threads, as_owner(server.access) as owner:
         access = server.access
         owner.execute("BEGIN; LOCK TABLE queue")
-        commands = [threads.submit(asyncio.run, flow) for flow in (verify(access.owner), read_queue(access))]
+        commands = [threads.submit(asyncio.run, flow) for flow in (verify(access), read_queue(access))]
         commands.append(threads.submit(back_up, access, archive))
         until(lambda: owner.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount == len(commands))
         with server.frozen():

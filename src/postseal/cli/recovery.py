@@ -32,7 +32,7 @@ from postseal.cli.output import (
 from postseal.cli.program import parse_folder
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, limiting_wait
 from postseal.database.embedded import Home, home_of, make_data_folder
-from postseal.database.migrate import pending, require_schema_owner, reset_role_settings, restore_grants
+from postseal.database.migrate import pending, reset_role_settings, restore_grants
 from postseal.database.pool import Part
 from postseal.errors import StartupError
 from postseal.process import explaining_interruption, run_until_signal
@@ -184,7 +184,7 @@ def verify_database(
 
     storage = None if archive is None else run_until_signal(open_storage(archive))
     with session.access(as_owner=True) as access, _progress_bar() as progress:
-        report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress))
+        report = run_until_signal(verify(access, signatures=signatures, progress=progress))
         if storage and report.rows:  # `verify` counts no rows if it cannot use the schema.
             run_until_signal(verify_parts(access.owner, storage, report, progress))
     if report.archive_parts and not storage:
@@ -384,8 +384,7 @@ def _print_plan(session: Session) -> None:
         connect_at_startup(access.owner) as connection,
         limiting_wait(connection),
     ):
-        require_schema_owner(connection, access.prefix)
-        migrations = pending(connection)
+        migrations = pending(connection, access.prefix)
         grants = 0 if migrations else restore_grants(connection, access.prefix, is_dry_run=True)
     if session.as_json:
         names, indexes = [each.name for each in migrations], [index for each in migrations for index in each.indexes]

@@ -29,7 +29,6 @@ from postseal.database.migrate import (
     migrate,
     read_passwords,
     require_current_schema,
-    require_schema_owner,
 )
 from postseal.database.pool import Database, Part, connect, conninfo_for
 from postseal.database.session import (
@@ -106,8 +105,7 @@ class Access:
                 connection.execute(SET_CATALOG_PATH)  # Needed only behind a pooler.
                 connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
                 if part is Part.ADMIN:
-                    require_schema_owner(connection, self.prefix)
-                    require_current_schema(connection)
+                    require_current_schema(connection, self.prefix)
                 if needs_durability:
                     check_durability(connection)
 

@@ -33,6 +33,7 @@ SET_OPTION_VERSION = 160_000
 # This empty schema exists until a restore commits. It is not a table, because it must precede the first migration.
 RESTORE_MARKER: LiteralString = "postseal_unfinished_restore"
 FIND_RESTORE_MARKER: LiteralString = f"SELECT WHERE to_regnamespace('{RESTORE_MARKER}') IS NOT NULL"
+FIND_HIDDEN_VERSION: LiteralString = "SELECT WHERE row_security_active(to_regclass('postseal.schema_migrations'))"
 ALLOW_TEMP_FILES: LiteralString = "ALTER ROLE {} SET temp_file_limit = -1"
 RESTORE_UNFINISHED = (
     "A restore into this database has not finished. Repeat `postseal restore`, unless it is still running. "
@@ -70,17 +71,19 @@ def _read_statements() -> str:
     return re.sub(r"--.*", "", "\n".join(migration.text for migration in migrations()))
 
 
-def schema_version(connection: psycopg.Connection) -> int:
-    """Return the version of the last applied migration, or 0."""
+def schema_version(connection: psycopg.Connection, prefix: str) -> int:
+    """Return the version of the last applied migration, or 0. Raises StartupError if another role owns the schema."""
+    if not has_own_schema(connection, prefix):
+        return 0
     if connection.execute("SELECT to_regclass('postseal.schema_migrations')").fetchone() == (None,):
         return 0
     [[version]] = connection.execute("SELECT coalesce(max(version), 0) FROM postseal.schema_migrations")
     return version
 
 
-def pending(connection: psycopg.Connection) -> list[Migration]:
+def pending(connection: psycopg.Connection, prefix: str) -> list[Migration]:
     """Return the migrations that are not applied yet. Raises StartupError if this release cannot use the schema."""
-    current, known = schema_version(connection), migrations()
+    current, known = schema_version(connection, prefix), migrations()
     first = "SELECT name FROM postseal.schema_migrations WHERE version = 1"
     if current and connection.execute(first).fetchone() != (known[0].name,):
         raise StartupError(
@@ -92,12 +95,12 @@ def pending(connection: psycopg.Connection) -> list[Migration]:
     return known[current:]
 
 
-def require_current_schema(connection: psycopg.Connection) -> None:
+def require_current_schema(connection: psycopg.Connection, prefix: str) -> None:
     """Raise StartupError if a restore is unfinished, or if the schema does not have this release's version."""
     _require_utf8(connection)
     if connection.execute(FIND_RESTORE_MARKER).rowcount:
         raise StartupError(RESTORE_UNFINISHED)
-    if pending(connection):
+    if pending(connection, prefix):
         raise StartupError("the database's schema is older than this release: run `postseal migrate`")
 
 
@@ -126,20 +129,22 @@ WRONG_OWNER = (
 )
 
 
-def require_schema_owner(connection: psycopg.Connection, prefix: str) -> None:
-    """Raise StartupError if the schema exists and belongs to another role than the prefix's owner.
+def has_own_schema(connection: psycopg.Connection, prefix: str) -> bool:
+    """Whether the schema exists. Raises StartupError if it belongs to another role than the prefix's owner.
 
-    Call this before reading from the schema. Another role's views would run its code with this login's privileges.
+    Use the schema only after this has returned True. Until the schema exists, another role may create it at any time,
+    and that role's views and functions would run with this login's privileges.
     """
     for (owner,) in connection.execute(SCHEMA_OWNER):
         if owner == f"{prefix}_owner":
-            continue
+            return True
         if connection.execute(FIND_WRONG_OWNER).rowcount:
             raise StartupError(f"The schema's owner is {owner}, but {WRONG_OWNER.format(prefix=prefix)}.")
         raise StartupError(
             f"The schema postseal belongs to {owner}, but role_prefix is {prefix}. "
             f"Set role_prefix to {owner.removesuffix('_owner')}. For a second deployment, use another database."
         )
+    return False
 
 
 async def find_wrong_owner(connection: Connection) -> str | None:
@@ -158,12 +163,11 @@ def migrate(
     With `new_passwords`, or on an `embedded` server, the password is replaced instead.
     """
     _require_utf8(connection)
-    require_schema_owner(connection, prefix)
     with _migration_lock(connection):
-        if connection.execute("SELECT WHERE row_security_active(to_regclass('postseal.schema_migrations'))").rowcount:
+        if has_own_schema(connection, prefix) and connection.execute(FIND_HIDDEN_VERSION).rowcount:
             # The version must be readable. `restore_grants` repairs the other tables.
             connection.execute("ALTER TABLE postseal.schema_migrations NO FORCE ROW LEVEL SECURITY")
-        todo = pending(connection)
+        todo = pending(connection, prefix)
         try:
             _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
             if todo:
@@ -244,7 +248,7 @@ def _lock(connection: psycopg.Connection) -> bool:
 
 
 def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) -> None:
-    owner = f"{prefix}_owner"
+    owner, has_schema = f"{prefix}_owner", has_own_schema(connection, prefix)
     [[path]] = connection.execute("SHOW search_path")  # RESET would bring `public` back.
     _execute(connection, "GRANT CREATE ON DATABASE {} TO {}", connection.info.dbname, owner)
     _execute(connection, "SET ROLE {}; SET search_path = " + SEARCH_PATH, owner)
@@ -254,14 +258,15 @@ def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) ->
         for name, statement in migration.indexes.items():
             _build_index(connection, name, statement)
         with connection.transaction():
-            connection.execute("CREATE SCHEMA IF NOT EXISTS postseal")
+            if not has_schema:  # IF NOT EXISTS would accept a schema that another role has just created.
+                connection.execute("CREATE SCHEMA postseal")
             if not migration.indexes:
                 connection.execute(migration.text.replace("{prefix}", prefix).encode())
             connection.execute("INSERT INTO schema_migrations VALUES (%s, %s)", [migration.version, migration.name])
     finally:
         if not connection.broken:
             connection.execute("RESET ROLE; RESET lock_timeout")
-            connection.execute("SELECT set_config('search_path', %s, false)", [path])
+            connection.execute("SELECT pg_catalog.set_config('search_path', %s, false)", [path])
 
 
 def _build_index(connection: psycopg.Connection, name: str, statement: str) -> None:
@@ -536,7 +541,6 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
     Raises StartupError if some remain missing, or if a repair would disable a policy that no migration creates.
     An unlogged table raises it too: that repair rewrites the table and blocks requests, so the operator picks the time.
     """
-    require_schema_owner(connection, prefix)
     for kind, name in connection.execute(UNLOGGED, [_listed_as_logged()]):
         raise StartupError(_describe_unlogged(kind, name))
     text = _read_statements().replace("{prefix}", prefix)

@@ -40,9 +40,9 @@ from postseal.database.migrate import (
     FIND_RESTORE_MARKER,
     RESTORE_MARKER,
     RESTORE_UNFINISHED,
+    has_own_schema,
     migrations,
     pending,
-    require_schema_owner,
     schema_version,
 )
 from postseal.database.pool import Part, connect
@@ -191,7 +191,7 @@ def back_up(access: Access, archive: Path) -> Manifest:
         raise ArchiveError(f"{archive} already exists. Choose another folder.")
     with unfinished_folder(archive) as folder:
         with ExitStack() as files, _open_snapshot(access) as connection:
-            version = schema_version(connection)
+            version = schema_version(connection, access.prefix)
             if connection.execute(HIDDEN_SEQUENCES).fetchone():
                 raise ArchiveError("The login may not read the database's sequences. Grant pg_read_all_data to it.")
             [[taken_at, server]] = connection.execute("SELECT clock_timestamp(), current_setting('server_version')")
@@ -253,8 +253,7 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
         for name, other in connection.execute(FOREIGN_TABLES, [owner]) if is_member else ():
             raise ArchiveError(FOREIGN_TABLE.format(role=owner, name=name, owner=other))
         while True:
-            tables = connection.execute(TABLES).fetchall()
-            if not tables:
+            if not (has_own_schema(connection, access.prefix) and (tables := connection.execute(TABLES).fetchall())):
                 raise ArchiveError("The database has no postseal schema, so there is nothing to back up.")
             with connection.transaction():
                 if is_member:
@@ -265,7 +264,7 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
                     continue  # A migration added a table, which is not locked.
                 if connection.execute(FIND_RESTORE_MARKER).rowcount:
                     raise ArchiveError(RESTORE_UNFINISHED)
-                pending(connection)
+                pending(connection, access.prefix)
                 yield connection
                 return
 
@@ -445,8 +444,7 @@ def check_files(archive: Path, manifest: Manifest) -> None:
 def require_unused(access: Access) -> None:
     """Raise ArchiveError if the database has tenants, platform audit events or sessions of the service's roles."""
     with connect_at_startup(access.owner) as connection, limiting_wait(connection):
-        require_schema_owner(connection, access.prefix)
-        if schema_version(connection) and connection.execute(IN_USE).fetchone() == (True,):
+        if schema_version(connection, access.prefix) and connection.execute(IN_USE).fetchone() == (True,):
             raise ArchiveError(NOT_EMPTY.format(connection.info.dbname))
         _require_no_service(access, connection.execute(CONNECTED_ROLES).fetchall())
 

@@ -19,7 +19,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
 from postseal.database.access import Access, connect_at_startup, limiting_wait
-from postseal.database.migrate import check_durability, find_failover_risk, require_current_schema, require_schema_owner
+from postseal.database.migrate import check_durability, find_failover_risk, require_current_schema
 from postseal.database.pool import connect
 from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, SEARCH_PATH, CommitWitness, Connection
 from postseal.errors import AdminError, Reason
@@ -95,8 +95,7 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
     The server ends the session if the event loop is blocked for IDLE_IN_TRANSACTION_TIMEOUT.
     """
     with connect_at_startup(access.owner) as checked, limiting_wait(checked):
-        require_schema_owner(checked, access.prefix)
-        require_current_schema(checked)
+        require_current_schema(checked, access.prefix)
         check_durability(checked)
     async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
         if await (await connection.execute("SELECT pg_backend_pid()")).fetchone() != (connection.info.backend_pid,):

@@ -14,17 +14,19 @@ import psycopg
 from msgspec import Struct
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from postseal.database.access import Access
 from postseal.database.migrate import (
     FIND_RESTORE_MARKER,
     RESTORE_UNFINISHED,
+    SCHEMA_OWNER,
+    WRONG_OWNER,
     compare_grants,
     find_unsafe_tables,
-    find_wrong_owner,
     migrations,
 )
 from postseal.database.pool import connect, describe_error
 from postseal.database.session import first_line
-from postseal.database.transaction import SET_SEARCH_PATH, Connection
+from postseal.database.transaction import SET_SEARCH_PATH, Connection, read_catalog
 from postseal.delivery.enqueue import PRODUCER
 from postseal.delivery.failover import last_rollback
 from postseal.errors import StartupError
@@ -34,6 +36,7 @@ from postseal.recovery.watchdog import watched
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae
 
+NO_SCHEMA = "the database has no postseal schema: check `database_url`, or finish the migration or restore"
 MAX_REPORTED = 20  # violations per invariant; the rest are only counted
 SAMPLE_ONE_IN = 100
 BATCH_ROWS = 1_000
@@ -111,17 +114,24 @@ async def open_snapshot(connection: Connection) -> None:
     await connection.execute(SCAN_SETTINGS)
 
 
-async def verify(conninfo: str, *, signatures: Signatures = "all", progress: Progress = no_progress) -> Report:
+async def verify(access: Access, *, signatures: Signatures = "all", progress: Progress = no_progress) -> Report:
     """Verify a database in constant memory. The login must be the owner or a member of `pg_read_all_data`.
 
     Raises StartupError if the database is unreachable, and psycopg.Error if a read fails.
     """
-    conninfo = accept_read_only(conninfo)
+    conninfo = accept_read_only(access.owner)
     try:
         connection = await connect(conninfo, prepare=False)
     except psycopg.OperationalError as error:
         raise StartupError(f"cannot reach the database: {first_line(error)}") from None
     async with watched(connection, conninfo):
+        # Check the owner before the schema enters the search path. See `has_own_schema`.
+        at, owner = await read_catalog(connection, f"SELECT now(), ({SCHEMA_OWNER})")
+        if owner != f"{access.prefix}_owner":
+            detail = f"the owner is {owner}. Unless role_prefix is wrong, {WRONG_OWNER.format(prefix=access.prefix)}"
+            report = Report(at, schema_version=0)
+            report.add(Violation(Invariant.SCHEMA, detail=detail if owner else NO_SCHEMA))
+            return report
         await open_snapshot(connection)
         return await run_checks(connection, signatures, progress)
 
@@ -133,9 +143,6 @@ async def run_checks(
     report = Report(await _scalar(connection, "SELECT now()"), schema_version=0)
     if (await connection.execute(FIND_RESTORE_MARKER)).rowcount:
         report.add(Violation(Invariant.SCHEMA, detail=RESTORE_UNFINISHED))
-        return report
-    if detail := await find_wrong_owner(connection):
-        report.add(Violation(Invariant.SCHEMA, detail=detail))
         return report
     if await _scalar(connection, "SELECT to_regclass('postseal.schema_migrations') IS NOT NULL"):
         report.schema_version = await _scalar(connection, "SELECT coalesce(max(version), 0) FROM schema_migrations")

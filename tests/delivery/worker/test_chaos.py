@@ -91,7 +91,7 @@ async def campaign(folder: Path, seed: int, seconds: float) -> None:
                 took_s = await chaos.until_all_ended(ENDED_WITHIN_S)
         print(f"all ended {took_s:.1f} s after the last of {dict(chaos.acts)}")
         check_final_states(chaos, receivers)
-        report = await verify(server.access.owner)
+        report = await verify(server.access)
         assert report.holds, report.violations
     print(f"{workers.notes.count('lost')} commits lost their response")
     assert '"level": "error"' not in workers.log.read_text()
