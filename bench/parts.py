@@ -27,7 +27,7 @@ from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
-from postseal.wire.payload import read_claims
+from postseal.wire.payload import parse_payload
 
 ENVELOPES = 2_000
 REPEATS = 7
@@ -68,7 +68,7 @@ def steps(device: Device) -> dict[str, float]:
 
 def check_claims(payload: bytes) -> None:
     """Run the protocol's steps 2 and 4 for a built-in kind."""
-    claims = read_claims(payload)
+    claims = parse_payload(payload)
     claims.route()
     claims.identities()
 
@@ -142,7 +142,7 @@ async def stream_of(access: Access, device: Device) -> StreamKey:
 def arrival(device: Device, body: bytes, key: StreamKey) -> Arrival:
     """Return an envelope as it is after checks 1 to 4."""
     envelope = unwrap(body)
-    names = read_claims(envelope.payload).identities()
+    names = parse_payload(envelope.payload).identities()
     hashed = hashlib.sha256(names.idempotency_key.encode()).digest()[:16]
     return Arrival(
         VerifiedIdentity("bench", "bench", device.name, Role.DEVICE, "bench", frozenset({"main"})),

@@ -21,7 +21,7 @@ from postseal.database.migrate import LIMIT_APPLICATIONS
 from postseal.fleet.alert_rules import RULES
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import pae, sign_payload, undecodable_identity, wrap
-from postseal.wire.payload import open_claims, read_claims
+from postseal.wire.payload import parse_payload, validate_event
 
 PROTOCOL = (tables.DOCS / "protocol.md").read_text()
 GLOSSARY = (tables.DOCS / "glossary.md").read_text()
@@ -159,7 +159,7 @@ def test_the_section_12_test_vector_is_consistent():
     seed = bytes(range(32))
     public_key = ed25519.public_key(seed)
     payload, body = vector("payload"), vector("envelope")
-    open_claims(read_claims(payload))
+    validate_event(parse_payload(payload))
     signed = sign_payload(payload, seed)
     assert wrap(signed.payload, signed.keyid, signed.signature) == body
     proof = identity.sign_proof(seed, code="example-code", device="device-01", keyid=signed.keyid, tenant="acme")

@@ -34,10 +34,10 @@ from postseal.wire.payload import (
     Kinds,
     Payload,
     encode_payload,
-    open_claims,
     open_delivery,
+    parse_payload,
     payload_schema,
-    read_claims,
+    validate_event,
 )
 
 T = TypeVar("T")
@@ -72,7 +72,7 @@ def payload(raw: bytes) -> None:
     """An event decodes only if it satisfies the schema and RFC 8785, and encodes to the same bytes."""
     if len(raw) > MAX_PAYLOAD_BYTES:
         return
-    claims = attempt(lambda: read_claims(raw), Reason.ENVELOPE_MALFORMED)
+    claims = attempt(lambda: parse_payload(raw), Reason.ENVELOPE_MALFORMED)
     route = claims and attempt(claims.route, Reason.IDENTITY_OUT_OF_BOUNDS)
     identities = claims and attempt(claims.identities, Reason.IDENTITY_OUT_OF_BOUNDS)
     if claims is None:
@@ -80,7 +80,7 @@ def payload(raw: bytes) -> None:
     else:
         step_4 = Reason.PAYLOAD_INVALID if is_version_1(raw) else Reason.SCHEMA_VERSION_UNSUPPORTED
     is_unknown = claims and claims.custom_kind not in (None, *KINDS) and route and not route.audience
-    received = attempt(lambda: open_claims(read_claims(raw), KINDS), Reason.KIND_UNKNOWN if is_unknown else step_4)
+    received = attempt(lambda: validate_event(parse_payload(raw), KINDS), Reason.KIND_UNKNOWN if is_unknown else step_4)
     sent = attempt(lambda: open_delivery(raw, KINDS), step_4)
     assert received is None or sent is None
     opened = received or sent
@@ -127,7 +127,7 @@ def kind(raw: bytes) -> None:
 def opened_or_invalid(raw: bytes, kinds: Kinds) -> Payload | CustomPayload | None:
     """Return the event, or None for `payload_invalid`. The error may contain any name from the schema."""
     try:
-        return open_claims(read_claims(raw), kinds)
+        return validate_event(parse_payload(raw), kinds)
     except Refused as error:
         refused = error
     assert refused.reason is Reason.PAYLOAD_INVALID

@@ -26,7 +26,7 @@ from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, canonical_json, sign_payload, unwrap, wrap
 from postseal.wire.identity import PlainCredential, generate_credential
-from postseal.wire.payload import open_claims
+from postseal.wire.payload import validate_event
 
 pytestmark = pytest.mark.anyio
 
@@ -238,7 +238,7 @@ def called(monkeypatch: pytest.MonkeyPatch) -> set[str]:
         return noted
 
     monkeypatch.setattr(ed25519, "verify", noting(VERIFY, ed25519.verify))
-    monkeypatch.setattr("postseal.ingest.receive.open_claims", noting(OPEN, open_claims))
+    monkeypatch.setattr("postseal.ingest.receive.validate_event", noting(OPEN, validate_event))
     # The background audit of a limited caller would count as a step of a later request.
     monkeypatch.setattr(RefusalAudit, "count", lambda *_, **__: None)
     return called

@@ -17,10 +17,10 @@ from postseal.wire.payload import (
     Heartbeat,
     Route,
     encode_payload,
-    open_claims,
     open_delivery,
+    parse_payload,
     payload_schema,
-    read_claims,
+    validate_event,
 )
 
 TYPE_CONFUSIONS: tuple[Any, ...] = (..., None, True, 1.0, 0, -1, "", "1", [], {}, [1], {"a": 1})
@@ -57,7 +57,7 @@ NO_OBJECT = [b"", b"x", b"null", b"1", b'"text"', b"[]", b"[{}]", b'{"a":1', b"{
 
 @pytest.mark.parametrize("payload", [*NO_OBJECT, b"[" * 4096, b'{"a":' + b"[" * 4000, b'{"a":"\\ud800"}', b'{"a":NaN}'])
 def test_2a_a_non_object_is_envelope_malformed(payload: bytes):
-    assert reason_of(lambda: read_claims(payload)) is Reason.ENVELOPE_MALFORMED
+    assert reason_of(lambda: parse_payload(payload)) is Reason.ENVELOPE_MALFORMED
     assert reason_of(lambda: open_payload(payload)) is Reason.ENVELOPE_MALFORMED
 
 
@@ -65,39 +65,39 @@ def test_2a_a_non_object_is_envelope_malformed(payload: bytes):
 def test_2a_huge_numbers_are_valid_json(number: bytes):
     """Later steps reject them, each with its own reason."""
     payload = canonical(sample()).replace(b'"sequence":1', b'"sequence":' + number)
-    assert reason_of(lambda: read_claims(payload).identities()) is Reason.IDENTITY_OUT_OF_BOUNDS
+    assert reason_of(lambda: parse_payload(payload).identities()) is Reason.IDENTITY_OUT_OF_BOUNDS
     assert reason_of(lambda: open_payload(payload)) is Reason.PAYLOAD_INVALID
 
 
 @pytest.mark.parametrize("name", ["tenant", "project", "producer"])
 @pytest.mark.parametrize("value", [..., None, True, 1, 1.0, [], {}])
 def test_2b_a_non_string_route_member_is_out_of_bounds(name: str, value: object):
-    claims = read_claims(json.dumps(changed(f"route.{name}", value)).encode())
+    claims = parse_payload(json.dumps(changed(f"route.{name}", value)).encode())
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
 @pytest.mark.parametrize("payload", [changed("route", value) for value in TYPE_CONFUSIONS])
 def test_2b_a_missing_or_non_object_route_is_out_of_bounds(payload: dict[str, Any]):
-    claims = read_claims(json.dumps(payload).encode())
+    claims = parse_payload(json.dumps(payload).encode())
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
 @pytest.mark.parametrize(("value", "rule"), [(0, "expected a whole number >= 1"), ("s3cret", "expected a whole")])
 def test_an_invalid_sequence_names_the_rule_but_not_the_value(value: object, rule: str):
     with pytest.raises(Refused, match=f"sequence is invalid: {rule}") as caught:
-        read_claims(canonical(changed("sequence", value))).identities()
+        parse_payload(canonical(changed("sequence", value))).identities()
     assert "s3cret" not in caught.value.detail
 
 
 def test_2b_any_strings_are_a_route():
     """Strings of any form, and further members, pass here: they match no caller, and step 4 is strict."""
     payload = changed("route", {"tenant": "", "project": "A\n", "producer": "\u00e9", "audience": 1, "x": None})
-    route = read_claims(json.dumps(payload).encode()).route()
+    route = parse_payload(json.dumps(payload).encode()).route()
     assert route == Route(tenant="", project="A\n", producer="\u00e9")
 
 
 def test_2d_identities_are_parsed_into_types():
-    identities = read_claims(canonical(sample())).identities()
+    identities = parse_payload(canonical(sample())).identities()
     assert identities.event_id == UUID(UUID_TEXT)
     assert identities.idempotency_key == "heartbeat:1"
     assert identities.sequence == 1
@@ -127,7 +127,7 @@ BAD_IDENTITIES: list[tuple[str, object]] = [
 @pytest.mark.parametrize(("name", "value"), BAD_IDENTITIES)
 def test_2d_invalid_identities_are_out_of_bounds(name: str, value: object):
     raw = json.dumps(changed(name, value), sort_keys=True, separators=(",", ":")).encode()
-    claims = read_claims(raw)
+    claims = parse_payload(raw)
     assert reason_of(claims.route) is None
     assert reason_of(claims.identities) is Reason.IDENTITY_OUT_OF_BOUNDS
     assert reason_of(lambda: open_payload(raw)) is Reason.PAYLOAD_INVALID
@@ -137,17 +137,17 @@ def test_large_payload_is_refused_at_the_same_steps():
     """Its canonical form is checked late, and a decoder accepts other spellings of a UUID."""
     payload = sample() | {"data": {"kind": "acme.note", "text": "x" * SMALL_PAYLOAD_BYTES}}
     misspelled = canonical(payload | {"eventId": payload["eventId"].replace("-", "")})
-    assert reason_of(read_claims(misspelled).identities) is Reason.IDENTITY_OUT_OF_BOUNDS
+    assert reason_of(parse_payload(misspelled).identities) is Reason.IDENTITY_OUT_OF_BOUNDS
     assert reason_of(lambda: open_payload(canonical(payload))) is Reason.KIND_UNKNOWN
     spaced = b" " + canonical(payload)
-    assert reason_of(read_claims(spaced).identities) is None
+    assert reason_of(parse_payload(spaced).identities) is None
     assert reason_of(lambda: open_payload(spaced)) is Reason.PAYLOAD_INVALID
 
 
 def test_claims_ignore_everything_else():
     """Protocol, data and canonical form are checked in step 4, after the signature."""
     payload = {**sample(), "protocol": "other", "schemaVersion": 2, "data": 1.5, "extra": None, "issuedAtMs": -1}
-    claims = read_claims(b" " + json.dumps(payload).encode())
+    claims = parse_payload(b" " + json.dumps(payload).encode())
     assert reason_of(claims.route) is None
     assert reason_of(claims.identities) is None
 
@@ -293,7 +293,7 @@ def test_canonical_form_opens():
 @pytest.mark.parametrize("raw", NOT_CANONICAL.values(), ids=NOT_CANONICAL.keys())
 def test_noncanonical_payloads_are_rejected_in_step_4(raw: bytes):
     assert raw != CANONICAL
-    read_claims(raw)
+    parse_payload(raw)
     assert reason_of(lambda: open_payload(raw)) is Reason.PAYLOAD_INVALID
 
 
@@ -363,4 +363,4 @@ def test_data_at_the_recursion_limit_is_refused():
     for depth in range(sys.getrecursionlimit() - 200, sys.getrecursionlimit()):
         nested = b'{"a":' * depth + b"[" + b"1.5," * 60 + b"1]" + b"}" * depth
         with pytest.raises(Refused):
-            open_claims(read_claims(template.replace(b'"NESTED"', nested)))
+            validate_event(parse_payload(template.replace(b'"NESTED"', nested)))

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from jsonschema import Draft202012Validator, ValidationError, validators
 
-from postseal.wire.payload import NO_KINDS, CustomPayload, Kinds, Payload, open_claims, read_claims
+from postseal.wire.payload import NO_KINDS, CustomPayload, Kinds, Payload, parse_payload, validate_event
 
 SEED = bytes(range(32))
 UUID_TEXT = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
@@ -21,7 +21,7 @@ def canonical(value: object) -> bytes:
 
 def open_payload(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
     """Read and validate an event as ingest does."""
-    return open_claims(read_claims(payload), kinds)
+    return validate_event(parse_payload(payload), kinds)
 
 
 def sample() -> dict[str, Any]:

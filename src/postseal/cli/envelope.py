@@ -14,7 +14,7 @@ from postseal.cli.output import echo, one_line_errors, print_json, print_record
 from postseal.errors import AdminError, Reason
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, unwrap, wrap
-from postseal.wire.payload import read_claims
+from postseal.wire.payload import parse_payload
 
 app = Typer()
 
@@ -71,7 +71,7 @@ def open_envelope(
     shown = {
         "eventIdentity": envelope.identity.hex(),
         "keyid": envelope.keyid,
-        "payload": read_claims(envelope.payload).members,
+        "payload": parse_payload(envelope.payload).members,
     }
     if as_json:
         print_json(shown)

@@ -59,16 +59,16 @@ from postseal.wire.payload import (
     LATEST_MS,
     PROTOCOL,
     SCHEMA_VERSION,
-    Claims,
     EncodedPayload,
     Identities,
     Kind,
     Kinds,
+    ParsedPayload,
     Route,
     describe_reserved,
     encode_payload,
     open_delivery,
-    read_claims,
+    parse_payload,
 )
 
 PRODUCER: Final = "controlplane"
@@ -344,7 +344,7 @@ class Outbox:
         self.gate.require_open()
         with charging():
             envelope = unwrap(body, self.max_payload_bytes)
-            name, ids, kind = _read_address(read_claims(envelope.payload), tenant, project)
+            name, ids, kind = _read_address(parse_payload(envelope.payload), tenant, project)
         await pause_if_busy(tenant)
 
         async def insert(connection: Connection) -> Enqueued | Refused:
@@ -639,22 +639,22 @@ def check_and_encode(request: DeliveryRequest) -> tuple[bytes, bytes]:
     return data, hashlib.sha256(data).digest()
 
 
-def _read_address(claims: Claims, tenant: str, project: str) -> tuple[str, Identities, str | None]:
+def _read_address(parsed: ParsedPayload, tenant: str, project: str) -> tuple[str, Identities, str | None]:
     """Check that the route is the caller's. Returns the destination, the identifiers and the kind, still unverified."""
-    route = claims.route()
+    route = parsed.route()
     if (route.tenant, route.project) != (tenant, project):
         raise Refused(Reason.ROUTE_MISMATCH, f"the route must have tenant {tenant} and project {project}")
     if route.producer != PRODUCER:
         raise Refused(Reason.ROUTE_MISMATCH, f"the producer must be {PRODUCER}: use `envelope seal --delivery`")
-    members = claims.members
+    members = parsed.members
     audience = members["route"].get("audience")
     if not isinstance(audience, str) or not ID.fullmatch(audience):
         raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "route.audience must be the name of a destination")
     match members:
         case {"data": {"kind": str(kind)}}:
-            return audience, claims.identities(), kind
+            return audience, parsed.identities(), kind
         case _:
-            return audience, claims.identities(), None
+            return audience, parsed.identities(), None
 
 
 async def _verify_signature(connection: Connection, tenant: str, envelope: Envelope, *, is_repeat: bool) -> None:

@@ -37,7 +37,7 @@ from postseal.database.transaction import (
     within_deadline,
 )
 from postseal.errors import Outcome, Reason, Receipt, Refusal, TenantFenced, Unavailable, Verdict, unavailable
-from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, StalledFeeds, commit_group, open_group
+from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, KeyUses, StalledFeeds, commit_group, open_group
 from postseal.limits import Cache
 from postseal.logs import Throttle, cause_of
 from postseal.metrics import CommitResult, Metrics
@@ -410,12 +410,16 @@ class CommitConnection:
                 if self._skips_locked:
                     await self._stalled_feeds.skip(connection, group, entries)
             verdicts = [decide_entry(group, entry, self._window) for entry in entries]  # This fills `group`.
-            uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.to_store}
-            due = {use: kept_s for use, kept_s in uses.items() if (self._key_uses.peek(use) or 0) < kept_s}
-            await commit_group(connection, witness, group, due)
-        for use, kept_s in due.items():
-            self._key_uses.put(use, kept_s)
+            key_uses = self._find_unrecorded_key_uses(group)
+            await commit_group(connection, witness, group, key_uses)
+        for use, retention_s in key_uses.items():
+            self._key_uses.put(use, retention_s)
         return group, verdicts
+
+    def _find_unrecorded_key_uses(self, group: Group) -> KeyUses:
+        """Return the uses that were not recorded within KEY_USE_INTERVAL_S, or only with a shorter retention."""
+        uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.to_store}
+        return {use: retention_s for use, retention_s in uses.items() if (self._key_uses.peek(use) or 0) < retention_s}
 
 
 def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:

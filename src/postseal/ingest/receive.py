@@ -47,11 +47,11 @@ from postseal.wire.payload import (
     NO_KINDS,
     RESULT_KEY_PREFIX,
     SMALL_PAYLOAD_BYTES,
-    Claims,
     CommandResult,
     Kinds,
-    open_claims,
-    read_claims,
+    ParsedPayload,
+    parse_payload,
+    validate_event,
 )
 
 MAX_BATCH_LINES = 100
@@ -198,17 +198,18 @@ class Inbox:
         """Check the route, key, signature and payload. `run` calls a check, and charges a large payload's CPU time."""
         project = None
         try:
-            claims: Claims = run(read_claims, envelope.payload)
-            route = claims.route()
+            parsed: ParsedPayload = run(parse_payload, envelope.payload)
+            route = parsed.route()
             if route.tenant != caller.tenant or route.producer != caller.device or route.project not in caller.projects:
                 raise Refused(Reason.ROUTE_MISMATCH, "the route does not match the credential")
             project = route.project
-            names = claims.identities()
+            names = parsed.identities()
             signer = await self._find_signer(caller, project, envelope.keyid)  # 3
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
-            kind = run(lambda: claims.custom_kind)  # 4, beginning with the canonical form
-            event = run(open_claims, claims, await self._find_kind(caller, kind, unknown_kinds) if kind else NO_KINDS)
+            kind = run(lambda: parsed.custom_kind)  # 4, beginning with the canonical form
+            kinds = await self._find_kind(caller, kind, unknown_kinds) if kind else NO_KINDS
+            event = run(validate_event, parsed, kinds)
             if isinstance(event.data, CommandResult):
                 await self._require_own_command(caller, project, event.data, names.idempotency_key)
         except Refused as refused:

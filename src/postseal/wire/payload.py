@@ -1,7 +1,7 @@
 """The controlplane/v1 payload, read in two stages (protocol sections 3 and 4).
 
-Before the signature is verified, `read_claims` provides the route and the identifiers, for use only in refusing the
-envelope. Afterwards, `open_claims` checks the version, every member, and the canonical form.
+Before the signature is verified, `parse_payload` provides the route and the identifiers, for use only in refusing the
+envelope. Afterwards, `validate_event` checks the version, every member, and the canonical form.
 
 A valid payload is decoded once. An invalid payload is decoded again by each check, so that the first failing check
 gives the reason. If a member is repeated, both stages read the last value, and the payload is refused as not canonical.
@@ -268,7 +268,7 @@ _CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload)
 
 
 @dataclass(slots=True)
-class Claims:
+class ParsedPayload:
     """A payload whose signature is not verified yet."""
 
     payload: bytes
@@ -291,7 +291,7 @@ class Claims:
 
     @property
     def custom_kind(self) -> str | None:
-        """The name of the kind whose schema `open_claims` needs, if any."""
+        """The name of the kind whose schema `validate_event` needs, if any."""
         return event.data["kind"] if isinstance(event := self.event, CustomPayload) else None
 
     def route(self) -> Route:
@@ -320,25 +320,25 @@ class Claims:
         return identities
 
 
-def read_claims(payload: bytes) -> Claims:
+def parse_payload(payload: bytes) -> ParsedPayload:
     """Read an unverified payload. Raises Refused (`envelope_malformed`) unless it is a JSON object."""
     try:
         event = _decode(payload)
         if len(payload) <= SMALL_PAYLOAD_BYTES:
             if _is_canonical(payload, event):
-                return Claims(payload, event)
+                return ParsedPayload(payload, event)
         # Check a large payload's canonical form after its signature. `identities` only needs a canonical event id.
         elif _EVENT_ID.decode(payload).event_id == str(event.event_id):
-            return Claims(payload, event, _is_form_checked=False)
+            return ParsedPayload(payload, event, _is_form_checked=False)
     except (ValueError, RecursionError):
         pass
     _members(payload)
-    return Claims(payload, None)
+    return ParsedPayload(payload, None)
 
 
-def open_claims(claims: Claims, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
+def validate_event(parsed: ParsedPayload, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
     """Validate a device's event. Raises Refused (`schema_version_unsupported`, `payload_invalid`, `kind_unknown`)."""
-    opened = claims.event or _open(claims.payload, kinds)
+    opened = parsed.event or _open(parsed.payload, kinds)
     if opened.route.audience is not UNSET:
         raise Refused(Reason.PAYLOAD_INVALID, "route.audience is allowed only in deliveries")
     _require_schema(opened, kinds, if_unknown=Reason.KIND_UNKNOWN)
