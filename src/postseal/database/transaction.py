@@ -380,3 +380,11 @@ def has_ended(connection: Connection) -> bool:
     poll = select.poll()
     poll.register(connection.fileno(), select.POLLIN)
     return bool(poll.poll(0))
+
+
+async def execute_indexed(
+    connection: Connection, statement: LiteralString, parameters: dict[str, Any]
+) -> psycopg.AsyncCursor:
+    """Run a statement with the planner settings that keep it on its indexes. They last until the transaction ends."""
+    await connection.execute(f"SELECT {SET_PLANS}")
+    return await connection.execute(statement, parameters)

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
-from postseal.database.transaction import SET_PLANS, Connection
+from postseal.database.transaction import Connection, execute_indexed
 from postseal.rules.delivery import State
 
 MAX_TARGETS: Final = 1_000  # per transaction
@@ -57,9 +57,8 @@ async def lock_waiting(connection: Connection, tenant: str, project: str, after:
 
     The search starts beyond the stream `after`, and starts over if it finds nothing there.
     """
-    await connection.execute(f"SELECT {SET_PLANS}")
     values = {"tenant": tenant, "project": project, "after": after, "limit": MAX_DESTINATIONS}
-    names = await (await connection.execute(LOCK_WAITING, values)).fetchall()
+    names = await (await execute_indexed(connection, LOCK_WAITING, values)).fetchall()
     return await lock_waiting(connection, tenant, project, 0) if after and not names else names
 
 
@@ -137,9 +136,8 @@ WHERE (SELECT true FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = w
 
 async def cancel_some(connection: Connection, tenant: str, number: int, after: int) -> tuple[int, int | None]:
     """Cancel unsigned commands beyond the stream `after`. Returns their number, and the next `after` or None."""
-    await connection.execute(f"SELECT {SET_PLANS}")
     values = {"tenant": tenant, "number": number, "after": after, "limit": MAX_TARGETS}
-    locked = [stream async for (stream,) in await connection.execute(LOCK_TARGETS, values)]
+    locked = [stream async for (stream,) in await execute_indexed(connection, LOCK_TARGETS, values)]
     if not locked:
         return 0, None
     # Read the targets again, because another transaction may have signed them while this one waited for the locks.
@@ -160,8 +158,7 @@ CROSS JOIN LATERAL (
 
 async def cancel_for_destinations(connection: Connection, tenant: str, streams: Collection[int]) -> list[int]:
     """Cancel up to MAX_TARGETS unsigned commands of destinations, and return the stream of each."""
-    await connection.execute(f"SELECT {SET_PLANS}")
-    await connection.execute(LOCK_DESTINATIONS, {"tenant": tenant, "streams": arrays.int8s(sorted(streams))})
+    await execute_indexed(connection, LOCK_DESTINATIONS, {"tenant": tenant, "streams": arrays.int8s(sorted(streams))})
     waiting = await read_targets(connection, tenant, streams)
     await record_results(
         connection, tenant, [Target(each.stream, each.number, code=State.CANCELLED) for each in waiting]
@@ -209,9 +206,8 @@ async def finish(connection: Connection, tenant: str, project: str) -> None:
 
     The data then remains only in payloads, where retention applies.
     """
-    await connection.execute(f"SELECT {SET_PLANS}")
     values = {"tenant": tenant, "project": project, "limit": MAX_COUNTED}
-    await connection.execute(FINISH, values | {"correlation_id": UUID(bytes=new_correlation_id())})
+    await execute_indexed(connection, FINISH, values | {"correlation_id": UUID(bytes=new_correlation_id())})
 
 
 LIST_PROJECTS: LiteralString = """

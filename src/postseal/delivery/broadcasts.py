@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from postseal.database import arrays
-from postseal.database.transaction import SET_PLANS, Connection
+from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import broadcast_queue, pending
 from postseal.delivery.commands import IF_LOST, ExpiresIn, KindName, ReplaceKey, check_kind
 from postseal.delivery.dead_letters import DISMISS_LISTED
@@ -241,9 +241,8 @@ async def describe(
     number, key, created_at, devices, unknown = await _find(connection, tenant, project, broadcast)
     charge(devices / ROWS_PER_PERMIT)
     values = {"tenant": tenant, "number": number, "limit": MAX_REFUSALS_SHOWN}
-    await connection.execute(f"SELECT {SET_PLANS}")
     states = dict.fromkeys(("waiting", "refused", *map(str, State)), 0)
-    states.update(await (await connection.execute(COUNT_STATES, values)).fetchall())
+    states.update(await (await execute_indexed(connection, COUNT_STATES, values)).fetchall())
     states["refused"] += len(unknown)
     states["waiting"] = devices - sum(states.values())
     refused = [RefusedDevice(*row) for row in await (await connection.execute(LIST_REFUSED, values)).fetchall()]
@@ -407,7 +406,7 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
 
     async def cancel_signed(connection: Connection, after: int) -> int | None:
         values = {"tenant": tenant, "number": number, "after": after, "limit": broadcast_queue.MAX_TARGETS}
-        keys = await (await pending.execute_indexed(connection, LOCK_RESULTS, values)).fetchall()
+        keys = await (await execute_indexed(connection, LOCK_RESULTS, values)).fetchall()
         operator.charge(len(keys) / ROWS_PER_PERMIT)  # A repeated call cancels nothing, but locks every destination.
         queued = await pending.end_listed(connection, pending.CANCEL_LISTED, tenant, keys)
         dead = await pending.end_listed(connection, DISMISS_LISTED, tenant, keys)

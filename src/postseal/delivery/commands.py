@@ -13,12 +13,12 @@ from uuid import UUID, uuid4
 import msgspec
 from msgspec import Meta, Raw, Struct
 
-from postseal.database.transaction import Connection
+from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import deliveries, listing
 from postseal.delivery.deliveries import IdempotencyKey, StateName
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued
 from postseal.delivery.listing import Cursor, DeliveriesQuery, PageLimit
-from postseal.delivery.pending import execute_indexed, settle_if_expired
+from postseal.delivery.pending import settle_if_expired
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (

@@ -14,7 +14,7 @@ from uuid import UUID
 from msgspec import Meta, structs
 
 from postseal.database import arrays
-from postseal.database.transaction import Connection
+from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery.deliveries import NAMED, OneDelivery, find_delivery, narrow
 from postseal.delivery.listing import MAX_PAGE_ROWS, PageLimit
 from postseal.delivery.pending import (
@@ -29,7 +29,6 @@ from postseal.delivery.pending import (
     admin_paths,
     confirm_count,
     end_listed,
-    execute_indexed,
     format_count,
     listed_keys,
     project_table,

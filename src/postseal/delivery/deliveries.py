@@ -14,11 +14,10 @@ from uuid import UUID, uuid4
 import msgspec
 from msgspec import Meta
 
-from postseal.database.transaction import Connection
+from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import pending
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox
 from postseal.delivery.intents import SHOW_INTENT, UnsignedIntent
-from postseal.delivery.pending import execute_indexed
 from postseal.delivery.queue import HEAD, NEXT_ATTEMPT
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason

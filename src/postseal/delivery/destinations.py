@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final, Literal, LiteralString
 from msgspec import Meta, Struct
 
 from postseal.database.pool import Connection
+from postseal.database.transaction import execute_indexed
 from postseal.delivery import broadcast_queue, dead_letters, pending
 from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.destination_secrets import (
@@ -555,7 +556,7 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
         await _audit(operator, "delivery.cancel", name, deliveries=cancelled)
     if dismissed:
         await _audit(operator, "dead-letter.dismiss", name, dismissed=dismissed)
-    remains = await pending.execute_indexed(connection, FIND_REMAINS, {"tenant": tenant, "stream": row.stream})
+    remains = await execute_indexed(connection, FIND_REMAINS, {"tenant": tenant, "stream": row.stream})
     if remains.rowcount:
         return False
     await operator.execute(DELETE, stream=row.stream)

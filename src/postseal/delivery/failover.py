@@ -25,8 +25,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.access import WriteGate
 from postseal.database.migrate import find_failover_risk
 from postseal.database.pool import OPTIONAL, Database
-from postseal.database.transaction import NO_STANDBY, WAITS_FOR_STANDBY, Connection
-from postseal.delivery.pending import execute_indexed
+from postseal.database.transaction import NO_STANDBY, WAITS_FOR_STANDBY, Connection, execute_indexed
 from postseal.errors import Unavailable
 from postseal.logs import Throttle, logging_errors
 from postseal.rules.delivery import Backoff

@@ -5,6 +5,7 @@ from uuid import UUID
 
 from msgspec import Struct
 
+from postseal.database.transaction import execute_indexed
 from postseal.delivery import pending
 from postseal.delivery.pending import (
     CodeName,
@@ -153,7 +154,7 @@ async def cancel_all_intents(operator: Operator, request: IntentFilter) -> Cance
         values = Scope(row.tenant, [row.project], request.destination).parameters()
         values |= {"code": request.code, "newest": row.newest, "start": UUID(int=start)}
         values |= {"scanned": pending.MAX_SCANNED, "rows": pending.MAX_STEP_ROWS}
-        scanned = await (await pending.execute_indexed(operator.connection, SCAN_INTENTS, values)).fetchall()
+        scanned = await (await execute_indexed(operator.connection, SCAN_INTENTS, values)).fetchall()
         deliveries = [delivery for delivery, matches in scanned if matches]
         removed = (await operator.connection.execute(CANCEL_INTENTS, [row.tenant, deliveries, row.newest])).rowcount
         if removed:

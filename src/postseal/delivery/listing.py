@@ -5,9 +5,9 @@ from uuid import UUID
 
 from msgspec import Meta
 
-from postseal.database.transaction import Connection
+from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery.deliveries import PATH, STATEMENT_STATE, IdempotencyKey, StateName
-from postseal.delivery.pending import LAST_ID, DestinationFilter, Scope, execute_indexed
+from postseal.delivery.pending import LAST_ID, DestinationFilter, Scope
 from postseal.delivery.queue import NEXT_ATTEMPT
 from postseal.registry.operation import (
     Operator,

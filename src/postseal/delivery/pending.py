@@ -15,10 +15,9 @@ from functools import partial
 from typing import Annotated, Any, LiteralString, NamedTuple
 
 from msgspec import Meta, Struct
-from psycopg import AsyncCursor
 
 from postseal.database import arrays, clock
-from postseal.database.transaction import SET_PLANS, Connection
+from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import broadcast_queue
 from postseal.delivery.queue import COUNT_SETTLED
 from postseal.errors import AdminError, Reason
@@ -98,12 +97,6 @@ IN_SCOPE: LiteralString = """
     AND (%(projects)s::text[] IS NULL OR d.project = ANY (%(projects)s))
     AND (%(destination)s::text IS NULL OR d.destination = %(destination)s)
 """
-
-
-async def execute_indexed(connection: Connection, statement: LiteralString, parameters: dict[str, Any]) -> AsyncCursor:
-    """Run a statement with the planner settings that keep it on its indexes."""
-    await connection.execute(f"SELECT {SET_PLANS}")
-    return await connection.execute(statement, parameters)
 
 
 def project_table(*columns: str) -> Callable[[Document], Table]:

@@ -17,8 +17,8 @@ from msgspec.structs import asdict
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
+from postseal.database.transaction import execute_indexed
 from postseal.delivery import queue
-from postseal.delivery.pending import execute_indexed
 from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement, StateChange
 from postseal.delivery.reports import Reports
 from postseal.errors import Reason, Refused

@@ -28,10 +28,9 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
 from postseal.database.pool import Database, is_persistent
-from postseal.database.transaction import SET_PLANS, Connection
+from postseal.database.transaction import SET_PLANS, Connection, execute_indexed
 from postseal.delivery import broadcast_queue
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
-from postseal.delivery.pending import execute_indexed
 from postseal.delivery.store import find_locked
 from postseal.errors import DatabaseBusy, Unavailable
 from postseal.limits import Cache, pause_if_busy

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from postseal.database.pool import Connection, Database
-from postseal.delivery.pending import execute_indexed
+from postseal.database.transaction import execute_indexed
 from postseal.delivery.queue import HEAD
 from postseal.rules.flow import Flow
 

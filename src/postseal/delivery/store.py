@@ -13,7 +13,7 @@ from msgspec import Struct, convert, field
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
 from postseal.database.exchange import Statement, exchange
-from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, Connection
+from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, Connection, execute_indexed
 from postseal.delivery import broadcast_queue
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, count_skipped, seen_positions, skip_lost
 from postseal.delivery.queue import QueueKey, expire_replaced
@@ -166,8 +166,7 @@ WHERE (
 
 async def find_locked(connection: Connection, tenant: str, names: Collection[tuple[str, str]]) -> set[tuple[str, str]]:
     """Return the destinations that are locked elsewhere. This locks the others, so give it its own transaction."""
-    await connection.execute(f"SELECT {SET_PLANS}")
-    return set(await (await connection.execute(FIND_LOCKED, _pack_names(tenant, names))).fetchall())
+    return set(await (await execute_indexed(connection, FIND_LOCKED, _pack_names(tenant, names))).fetchall())
 
 
 def _pack_names(tenant: str, names: Collection[tuple[str, str]]) -> dict[str, bytes]:

@@ -24,8 +24,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.database.transaction import Connection
-from postseal.delivery.pending import execute_indexed
+from postseal.database.transaction import Connection, execute_indexed
 from postseal.logs import cause_of
 from postseal.registry.feed import FeedKey, trim
 from postseal.registry.operation import Document, Operator, Request, Result, operation

@@ -21,8 +21,8 @@ from msgspec import Struct, structs
 
 from postseal import tracing
 from postseal.database.pool import Connection, Database
+from postseal.database.transaction import execute_indexed
 from postseal.delivery.destination_secrets import Targets
-from postseal.delivery.pending import execute_indexed
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_IN_A_ROW, QUICK_S

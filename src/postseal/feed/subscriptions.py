@@ -11,7 +11,7 @@ from uuid import uuid4
 from msgspec import UNSET, Meta, Struct, UnsetType, field, structs
 
 from postseal.database.pool import Connection
-from postseal.database.transaction import SET_PLANS
+from postseal.database.transaction import SET_PLANS, execute_indexed
 from postseal.errors import Reason, Refused
 from postseal.feed.events import MAX_PARTITIONS, KindFilter, Position, Selection
 from postseal.registry import kinds, streams
@@ -108,8 +108,7 @@ NAMED: LiteralString = " WHERE (s.tenant, s.project, s.subscription) = (%(tenant
 
 async def describe(connection: Connection, feed: FeedKey, name: str) -> Subscription:
     """Return a subscription with its lag."""
-    await connection.execute(f"SELECT {SET_PLANS}")
-    cursor = await connection.execute(DESCRIBE + NAMED, feed._asdict() | {"subscription": name})
+    cursor = await execute_indexed(connection, DESCRIBE + NAMED, feed._asdict() | {"subscription": name})
     found = await decode_rows(cursor, Subscription)
     if not found:
         raise _not_found(name)

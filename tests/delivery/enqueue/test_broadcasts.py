@@ -491,7 +491,7 @@ async def test_a_cancellation_that_times_out_says_to_retry_it(
 ):
     mistake = await send(outbox, "mistake")
     with monkeypatch.context() as patch, as_owner(access) as owner, owner.transaction():
-        patch.setattr("postseal.delivery.broadcast_queue.SET_PLANS", "set_config('lock_timeout', '1ms', true)")
+        patch.setattr("postseal.database.transaction.SET_PLANS", "set_config('lock_timeout', '1ms', true)")
         owner.execute("SELECT FROM destinations FOR UPDATE")
         with pytest.raises(Unavailable, match=r"timed out.*retry it"):
             await cancel(access, outbox, mistake.broadcast)
