@@ -165,7 +165,7 @@ def long_timeouts() -> Iterator[None]:
             "delivery.enqueue.GROUP_BUDGET_S",
             "delivery.relay.SEARCH_TIMEOUT_S",
             "delivery.relay.SIGNING_BUDGET_S",
-            "delivery.relay.SKIP_LOCKED_FOR_S",
+            "delivery.relay.HOLDER_TTL_S",
             "delivery.relay.SLACK_S",
             "device.status.SLOW_RESPONSE_S",
             "registry.signing_keys.SIGN_TIMEOUT_S",

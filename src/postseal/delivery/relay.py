@@ -32,7 +32,7 @@ from postseal.database.transaction import SET_PLANS, Connection, execute_indexed
 from postseal.delivery import broadcast_queue
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
 from postseal.delivery.store import find_locked
-from postseal.errors import DatabaseBusy, Unavailable
+from postseal.errors import Unavailable
 from postseal.limits import Cache, pause_if_busy
 from postseal.logs import cause_of, logging_errors
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode, gives_up
@@ -51,8 +51,11 @@ TENANTS_PER_PAGE: Final = 1000
 SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
 BROADCAST_RETRY_S: Final = 5.0
-SKIP_LOCKED_FOR_S: Final = 10.0
-"""How long after a timeout the relay skips the projects that have a locked destination."""
+HOLDER_TTL_S: Final = 2 * MAX_SKIP_S
+LONG_LOCK_S: Final = 5.0
+"""The relay logs a destination that one transaction has kept locked for this long."""
+MAX_TAKES: Final = 10
+"""How often a batch is taken to replace the intents of projects that have a locked destination."""
 WAKE_EVERY_S: Final = 2.0
 MAX_WOKEN_DESTINATIONS: Final = 100
 """Per tenant and pass. This bounds the cost of a tenant with many blocked destinations."""
@@ -155,8 +158,10 @@ class Relay:
         self._on_commit = on_commit
         self._slow_tenants: set[str] = set()  # Their search times out, so a separate loop serves them.
         self._failed_tenants = Cache[str, bool](entries=10_000, ttl_s=BROADCAST_RETRY_S, clock=time.monotonic)
-        # By tenant, the project and name of each destination that may have caused a timeout.
-        self._suspects = Cache[str, set[tuple[str, str]]](entries=10_000, ttl_s=SKIP_LOCKED_FOR_S, clock=time.monotonic)
+        # The last transaction that was seen to lock each destination, and since when. It must outlast skipped rounds.
+        self._holders = Cache[tuple[str, str, str], tuple[str, float]](
+            entries=10_000, ttl_s=HOLDER_TTL_S + poll_s, clock=time.monotonic
+        )
         self._last_streams = Cache[tuple[str, str], int](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
         self._last_woken = Cache[str, tuple[str, str]](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
         self._first_projects = Cache[str, int](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
@@ -274,11 +279,10 @@ class Relay:
         """Commit one batch, or `only` one intent. If the database rejects a value, retry each intent separately."""
         intents: list[WaitingIntent] = []
         blocked: set[UUID] = set()
-        locked = await self._find_locked(tenant)
 
         async def publish(connection: Connection) -> tuple[int, list[RefusedIntent]]:
             nonlocal intents, blocked
-            intents = await take_intents(connection, tenant, only=only, skipped=[project for project, _ in locked])
+            intents = await self._take(connection, tenant, only)
             blocked = await postpone_blocked(connection, tenant, [intent.delivery for intent in intents])
             return await self._publish(connection, tenant, [each for each in intents if each.delivery not in blocked])
 
@@ -291,9 +295,6 @@ class Relay:
 
         try:
             enqueued, refused = await self._database.transact(publish, tenant=tenant)
-        except DatabaseBusy:
-            self._suspects.put(tenant, locked | {(each.project, each.destination) for each in intents})
-            raise
         except (psycopg.DataError, psycopg.IntegrityError) as error:
             if is_persistent(error):
                 raise
@@ -314,10 +315,33 @@ class Relay:
                 _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
         return enqueued + len(refused) + len(blocked)
 
-    async def _find_locked(self, tenant: str) -> set[tuple[str, str]]:
-        if not (suspects := self._suspects.peek(tenant)):
-            return set()
-        return await self._database.transact(partial(find_locked, tenant=tenant, names=suspects), tenant=tenant)
+    async def _take(self, connection: Connection, tenant: str, only: UUID | None) -> list[WaitingIntent]:
+        """Take a batch without the projects that have a locked destination, unless that destination is only busy."""
+        intents, skipped, seen = list[WaitingIntent](), set[str](), set[tuple[str, str]]()
+        for _ in range(MAX_TAKES):
+            intents = await take_intents(connection, tenant, only=only, skipped=list(skipped))
+            names = {(each.project, each.destination) for each in intents} - seen
+            seen |= names
+            holders = await find_locked(connection, tenant, names) if names else {}
+            stalled = {name[0] for name, holder in holders.items() if not self._note_holder(tenant, *name, holder)}
+            if not stalled:
+                break
+            skipped |= stalled
+        return [each for each in intents if each.project not in skipped]
+
+    def _note_holder(self, tenant: str, project: str, destination: str, holder: str) -> bool:
+        """Return whether a lock has a new holder since an earlier batch. The relay waits only for such a lock.
+
+        Constant enqueues may never leave a destination unlocked, so the relay must queue with them.
+        """
+        key, now_s = (tenant, project, destination), time.monotonic()
+        previous, since_s = self._holders.peek(key) or (holder, now_s)
+        is_new = holder != previous
+        self._holders.put(key, (holder, now_s if is_new else since_s))
+        if not is_new and now_s - since_s >= LONG_LOCK_S and self._outbox.log_throttle.admit(locked=tenant):
+            why = f"another transaction keeps the destination {destination} locked: see pg_stat_activity"
+            _log.warning("intents_not_enqueued", tenant=tenant, project=project, why=why)
+        return is_new
 
     async def _publish(
         self, connection: Connection, tenant: str, intents: Sequence[WaitingIntent]

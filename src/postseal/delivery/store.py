@@ -13,7 +13,7 @@ from msgspec import Struct, convert, field
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
 from postseal.database.exchange import Statement, exchange
-from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, Connection, execute_indexed
+from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, count_skipped, seen_positions, skip_lost
 from postseal.delivery.queue import QueueKey, expire_replaced
@@ -108,10 +108,10 @@ class Found(Struct, frozen=True):
 # Here and below, `BETWEEN x AND x` with `ORDER BY … LIMIT 1` makes the planner probe the intended index even when the
 # statistics are stale. A name never moves to another stream, so it can be resolved before the lock is taken.
 NAMED: LiteralString = """
-    SELECT d.tenant, d.stream, w.project, w.name
+    SELECT d.tenant, d.stream, w.project, w.name, d.holder
     FROM unnest(%(tenants)s::text[], %(projects)s::text[], %(names)s::text[]) AS w (tenant, project, name)
     CROSS JOIN LATERAL (
-        SELECT d.tenant, d.stream FROM destinations d
+        SELECT d.tenant, d.stream, d.xmax AS holder FROM destinations d
         WHERE d.tenant = w.tenant AND d.project = w.project AND d.destination BETWEEN w.name AND w.name
         ORDER BY d.destination LIMIT 1
     ) AS d
@@ -156,17 +156,23 @@ _LOCK_AND_READ = [
 
 FIND_LOCKED: LiteralString = """
 WITH named AS MATERIALIZED ({named})
-SELECT n.project, n.name FROM named n
+SELECT n.project, n.name, n.holder::text FROM named n
 WHERE (
     SELECT true FROM destinations d WHERE d.tenant = n.tenant AND d.stream BETWEEN n.stream AND n.stream
     ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
 ) IS NULL
 """.replace("{named}", NAMED)
+# The rollback unlocks the free destinations, so that `lock_destinations` can still lock all of them in stream order.
+_FIND_LOCKED = [Statement(text) for text in ("SAVEPOINT probe", FIND_LOCKED, "ROLLBACK TO probe", "RELEASE probe")]
 
 
-async def find_locked(connection: Connection, tenant: str, names: Collection[tuple[str, str]]) -> set[tuple[str, str]]:
-    """Return the destinations that are locked elsewhere. This locks the others, so give it its own transaction."""
-    return set(await (await execute_indexed(connection, FIND_LOCKED, _pack_names(tenant, names))).fetchall())
+async def find_locked(
+    connection: Connection, tenant: str, names: Collection[tuple[str, str]]
+) -> dict[tuple[str, str], str]:
+    """Return the id of the transaction that holds each locked destination, without waiting. Needs SET_PLANS."""
+    parameters = _pack_names(tenant, names)
+    _, found, *_ = await exchange(connection, [statement(**parameters) for statement in _FIND_LOCKED])
+    return {(project, name): holder for project, name, holder in found.rows}
 
 
 def _pack_names(tenant: str, names: Collection[tuple[str, str]]) -> dict[str, bytes]:

@@ -30,7 +30,7 @@ from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.wire import ed25519
 from turns import record_turns
-from until import until_async
+from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -398,15 +398,40 @@ async def test_a_locked_destination_does_not_stop_another_project(
     monkeypatch: pytest.MonkeyPatch,
     code: str | None,
 ):
-    monkeypatch.setattr(Outbox, "enqueue_in", partialmethod(Outbox.enqueue_in, lock_timeout="1ms"))
+    monkeypatch.setattr("postseal.delivery.relay.take_intents", partial(take_intents, limit=4))
+    monkeypatch.setattr("postseal.delivery.relay.LONG_LOCK_S", 0)
+    monkeypatch.setattr("postseal.delivery.relay._log", log := CapturingLogger())
     free = new_destination(access, project="gemini")
     inserted = [insert_intent(access, data=json.dumps(decision()), code=code) for _ in range(2)]
-    insert_intent(access, project="gemini", data=json.dumps(decision()))
     with as_owner(access) as owner, owner.transaction():
         owner.execute("SELECT FROM destinations WHERE project = 'apollo' FOR UPDATE")
-        assert (await relay.once(), await relay.once(), free.highest()) == (0, 1, 1)
+        for count in (1, 2):
+            insert_intent(access, project="gemini", data=json.dumps(decision()), code=code)
+            assert (await relay.once(), free.highest()) == (1, count)
+    assert [(call.args, call.kwargs["project"]) for call in log.calls] == [(("intents_not_enqueued",), "apollo")]
     assert await relay.once() == 2
     assert [row.delivery for row in require_whole(destination, public_key)] == inserted
+
+
+@pytest.mark.usefixtures("public_key")
+async def test_the_relay_waits_for_a_lock_whose_holder_changes(
+    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+):
+    """Constant enqueues can keep a destination locked at all times."""
+    monkeypatch.setattr(Outbox, "enqueue_in", partialmethod(Outbox.enqueue_in, lock_timeout="0"))
+    later, lock = new_destination(access, "later"), "SELECT FROM destinations WHERE stream = %s FOR UPDATE NOWAIT"
+    insert_intent(access, data=json.dumps(decision()))
+    insert_intent(access, data=json.dumps(decision()), destination="later")
+    with as_owner(access) as owner:
+        with owner.transaction():
+            owner.execute(lock, [destination.stream])
+            assert await relay.once() == 0  # The second intent does not overtake the first.
+        with owner.transaction():
+            owner.execute(lock, [destination.stream])
+            relaying = asyncio.create_task(relay.once())
+            await until_async(lambda: relaying.done() or waits_for_lock(access))
+            owner.execute(lock, [later.stream])  # The relay holds no lock out of order.
+    assert await relaying == 2
 
 
 async def test_round_reaches_the_tenants_of_later_pages(
