@@ -1,8 +1,11 @@
 """Connection reuse, resource limits and cancellation."""
 
 import asyncio
+import select
 import socket
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from receivers import (
@@ -20,6 +23,7 @@ from receivers import (
 )
 from structlog.testing import capture_logs
 
+from certificates import Authority
 from postseal.delivery.push import connections
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
@@ -299,3 +303,53 @@ async def test_a_closing_error_or_stray_bytes_end_only_their_connection(surplus:
         await until_async(lambda: receiver.closed == 1)
         assert [await sender.send(to(receiver.url)) for _ in range(2)] == [DELIVERED] * 2
     assert receiver.connections == 2
+
+
+async def test_an_unread_extra_response_does_not_acknowledge_the_next_push():
+    writers: list[asyncio.StreamWriter] = []
+
+    async def accept(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        writer.write(NO_CONTENT)
+
+    async with receiving(accept) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url)) == DELIVERED
+        connection: Any = next(iter(sender.pool.open))
+        writers[0].write(NO_CONTENT)
+        assert select.select([connection.socket], [], [], 30)[0]
+        assert sender.pool.take_idle(connection.origin) is None
+        await until_async(lambda: not sender.pool._may_reuse(connection.origin))
+
+
+@pytest.mark.parametrize("part", [b"\x17\x03", b"\x17\x03\x03\x00\x40a"])
+async def test_a_connection_with_part_of_a_tls_record_is_not_reused(authority: Authority, part: bytes):
+    tls = authority.serving("DNS:a.example")
+    async with receiving(NO_CONTENT, tls=tls) as receiver, local_sender(ca_file=authority.file) as sender:
+        assert await sender.send(to(f"https://a.example:{receiver.port}/")) == DELIVERED
+        connection: Any = next(iter(sender.pool.open))
+        connection.transport.data_received(part)
+        assert sender.pool.take_idle(connection.origin) is None
+
+
+async def test_a_response_that_crosses_the_request_does_not_acknowledge_it():
+    async with receiving(NO_CONTENT, response(500)) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url)) == DELIVERED
+        connection: Any = next(iter(sender.pool.open))
+
+        def write(request: bytes) -> None:
+            connection.transport.get_write_buffer_size.return_value = len(request)
+            connection.data_received(NO_CONTENT)
+            connection.transport.get_write_buffer_size.return_value = 0
+
+        connection.transport = Mock(wraps=connection.transport, write=write)
+        assert (await sender.send(to(receiver.url))).status == 500
+        assert not sender.pool._may_reuse(connection.origin)
+
+
+@pytest.mark.parametrize("status", [500, 503])
+async def test_two_responses_on_a_reused_connection_repeat_the_push(status: int):
+    """The first of them may belong to the previous request."""
+    refusal = response(status)
+    async with receiving(NO_CONTENT, NO_CONTENT + refusal, refusal) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url)) == DELIVERED
+        assert (await sender.send(to(receiver.url))).status == status

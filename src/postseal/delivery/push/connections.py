@@ -9,6 +9,7 @@ import errno
 import fcntl
 import os
 import re
+import select
 import socket
 import ssl
 import struct
@@ -89,7 +90,7 @@ class ResponseTooLarge(OSError):
 
 
 class NoResponse(OSError):
-    """The connection closed before the first byte of a response. `alert` is the receiver's TLS alert, if any."""
+    """The connection closed without a response to this request. `alert` is the receiver's TLS alert, if any."""
 
     def __init__(self, cause: Exception | None = None) -> None:
         super().__init__()
@@ -229,6 +230,8 @@ class Connection(asyncio.Protocol):
         self._reader: _ResponseReader | None = None
         self._is_connect = False
         self._is_new = True
+        self.is_reused = self._has_extra_response = False
+        self._request_bytes = 0
         self._early_refusal = b""
 
     async def request(self, request: bytes) -> Response:
@@ -239,10 +242,16 @@ class Connection(asyncio.Protocol):
         * An *early refusal* is a 4xx or 5xx that arrived on a new connection before this call. Nothing is sent.
         * An *early success* is a 2xx that arrives while the request is being sent. It counts only when the receiver
           has the whole request, or declines the rest by closing the connection.
+
+        On a reused connection, a response may be a second response to the previous request. This raises NoResponse if
+        it was sent before the request reached the peer, or if another response arrives with it. Otherwise HTTP/1.1
+        cannot tell it from the real response.
         """
         if self.transport.is_closing() and not self._early_refusal:
             raise NoResponse
         self._is_new, self._is_connect = False, request.startswith(b"CONNECT ")
+        self._request_bytes = len(request)
+        is_reused = self.is_reused  # The next request may take the connection before this call returns.
         reader = self._reader = _ResponseReader(has_alternative=self.peers.has_alternative)
         reader.has_unsent = not self._is_connect  # A proxy's success proves that it has read the CONNECT.
         if self._early_refusal:
@@ -254,6 +263,8 @@ class Connection(asyncio.Protocol):
         try:
             response = await reader.head
             await self._finish_sending(reader)
+            if is_reused and self._has_extra_response:
+                raise NoResponse
             if reader.send_error:
                 raise reader.send_error
             return response
@@ -270,7 +281,7 @@ class Connection(asyncio.Protocol):
             await asyncio.sleep(poll_s)
             poll_s = min(2 * poll_s, LONGEST_POLL_S)
             if self._is_sending_after_success(reader):  # During the sleep, `_parse` or `close` may have ended the wait.
-                reader.has_unsent = self._has_unsent()
+                reader.has_unsent = self._count_unsent() > 0
                 self._reuse_or_close(reader)
 
     def _is_sending_after_success(self, reader: "_ResponseReader") -> bool:
@@ -301,6 +312,8 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse response data. Invalid, excessive or unsolicited data closes the connection."""
+        if self.is_reused and self._reader and self._count_unsent() >= self._request_bytes:
+            self._reset()  # A real response would have carried the TCP acknowledgement of a part of the request.
         if (self._reader is None or self._reader.is_complete) and (status := _STATUS_LINE.match(data)):
             self._on_extra_response(int(status[1]))
         if self._reader is None:
@@ -316,7 +329,7 @@ class Connection(asyncio.Protocol):
         if reader is None or reader.head.cancelled():
             self.close()
             return
-        reader.has_unsent = reader.has_unsent and self._has_unsent()
+        reader.has_unsent = reader.has_unsent and self._count_unsent() > 0
         try:
             reader.feed(data)
         except OSError as error:
@@ -328,18 +341,25 @@ class Connection(asyncio.Protocol):
             self._on_extra_response(reader.extra_status)
 
     def _on_extra_response(self, status: int) -> None:
+        self._has_extra_response = True
         # A server may refuse a new connection with any status. An interim response acknowledges nothing.
         if self.last_push and status >= HTTPStatus.OK and status not in _CLOSING_STATUSES:
             self._pool.stop_reuse(self)
 
-    def _has_unsent(self) -> bool:
-        """Whether the peer has yet to acknowledge some bytes. A close can also discard bytes in the kernel."""
-        if self.transport.get_write_buffer_size():
+    def _count_unsent(self) -> int:
+        """Count the bytes that the peer has yet to acknowledge. A close can also discard bytes in the kernel."""
+        count = self.transport.get_write_buffer_size()
+        with suppress(OSError, ValueError):  # The socket is closed, or the system is not Linux.
+            count += struct.unpack("i", fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(4)))[0]
+        return count
+
+    def has_unread(self) -> bool:
+        """Whether data or a close has arrived that this connection has not processed yet."""
+        if self.transport.is_closing() or not self.transport.is_reading():
             return True
-        try:
-            return any(fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(4)))
-        except (OSError, ValueError):  # The socket is closed, or the system is not Linux.
-            return False
+        poll = select.poll()
+        poll.register(self.socket, select.POLLIN)
+        return bool(poll.poll(0))
 
     def _reuse_or_close(self, reader: "_ResponseReader") -> None:
         """Reuse, drain or close the connection, unless the request is still in progress."""
@@ -502,10 +522,10 @@ class Pool:
         if origin not in self._idle or not self._may_reuse(origin):
             return None
         connection = cast("Connection", next(reversed(self._idle[origin])))
-        if not connection.transport.is_reading():  # Unsolicited TLS records wait for a time slice.
-            connection.close()
+        if connection.has_unread():  # It stays open, so that an extra response is noticed.
             return None
         self._unlist(connection)
+        connection.is_reused = True
         return connection
 
     async def connect(self, origin: Origin, addresses: Sequence[str], caller: Caller, peers: Peers) -> Connection:

@@ -270,8 +270,8 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         return self._transport.get_write_buffer_size()
 
     def is_reading(self) -> bool:
-        """Whether no data from the socket waits for its tenant's time slice."""
-        return self._transport.is_reading()
+        """Whether no data from the socket waits for its tenant's time slice, or for the rest of its record."""
+        return self._transport.is_reading() and not (self._received.pending or self._missing_bytes)
 
     def is_closing(self) -> bool:
         """Whether the socket is closing or closed."""
