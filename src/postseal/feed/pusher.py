@@ -51,6 +51,7 @@ DRAIN_S: Final = 1.0
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
 HALVING_FAILURES: Final = 3
 """From this number of failures on, each failure halves the batch. A smaller batch has another `webhook-id`."""
+RETRY_GROWTH: Final = 4
 OUTAGE_FAILURES: Final = 8
 """Replaces HALVING_FAILURES while the receiver is down or throttles. This many failures take about two minutes."""
 OUTAGE_STATUSES: Final = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
@@ -426,14 +427,14 @@ async def release(connection: Connection, webhook: DueWebhook, token: UUID) -> N
     await connection.execute(RELEASE, webhook._asdict() | {"token": token})
 
 
-# A reduced batch size grows again by a tenth with each full batch, but not for ten minutes after `too_large_at`.
+# A reduced batch size grows again with each full batch, but not for ten minutes after `too_large_at`.
 ADVANCE: LiteralString = """
 WITH released AS (
     UPDATE webhooks
     SET leased_until = NULL, batch = NULL, failures = 0, failing_since = NULL, last_code = NULL, last_status = NULL,
         last_success_at = CASE WHEN %(items)s > 0 THEN now() ELSE last_success_at END,
         batch_items = CASE WHEN too_large_at BETWEEN now() - interval '10 minutes' AND now() THEN batch_items
-                           ELSE least(max_items, greatest(batch_items, %(items)s + 1 + %(items)s / 10)) END,
+                           ELSE least(max_items, greatest(batch_items, %(next_items)s)) END,
         slowness = %(slowness)s
     WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
     RETURNING tenant, project, subscription, token
@@ -494,7 +495,10 @@ async def settle(
     """
     values = structs.asdict(lease) | {"items": items, "reached": reached, "code": result.code, "status": result.status}
     if result.delivered:
-        await connection.execute(ADVANCE, values)
+        # A batch that is accepted unchanged after a failure shows that the receiver fails for other reasons than size.
+        # Such failures also halve the batches, faster than growth by a tenth could restore them.
+        next_items = RETRY_GROWTH * items if 0 < lease.failures < HALVING_FAILURES else items + 1 + items // 10
+        await connection.execute(ADVANCE, values | {"next_items": next_items})
         return False
     values["delay_s"] = requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
     if result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:

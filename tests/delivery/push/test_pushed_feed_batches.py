@@ -29,8 +29,8 @@ async def test_413_shrinks_the_batch_but_skips_no_item(project: Project):
         assert (await project.status()).failures == 1
         project.pass_time(1)
         await project.drain()
-    assert positions(receiver) == [[1, 2, 3, 4], [1, 2], [1], [1], [2, 3], [4]]
-    assert len(ids(receiver)) == 5
+    assert positions(receiver) == [[1, 2, 3, 4], [1, 2], [1], [1], [2, 3, 4]]
+    assert len(ids(receiver)) == 4
 
 
 async def push_sizes(project: Project, receiver: Receiver, count: int) -> list[int]:
@@ -60,6 +60,14 @@ async def test_the_third_failure_halves_the_batch_for_ten_minutes(project: Proje
         assert len(ids(receiver)) == 4  # The first retries repeat the id.
         project.pass_time(600)
         assert await push_sizes(project, receiver, 3) == [2, 3, 4]
+
+
+async def test_an_accepted_retry_undoes_two_halvings(project: Project):
+    """Failures that had nothing to do with the size shrank the batches faster than they grew."""
+    await project.send(*range(4, 22))
+    async with receiving(*[response(500)] * 4, NO_CONTENT, response(500), NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=12)
+        assert await push_sizes(project, receiver, 8) == [12, 12, 12, 6, 3, 4, 4, 12]
 
 
 async def test_a_new_url_lets_a_halved_batch_grow_at_once(project: Project):
