@@ -14,6 +14,7 @@ import sys
 import tempfile
 import time
 import uuid
+from collections import deque
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
@@ -172,23 +173,28 @@ def database(home: Path) -> Generator[Access]:
 
 @contextmanager
 def serving(home: Path, settings: Mapping[str, object], processes: int = PROCESSES) -> Generator[Server]:
-    """`postseal serve` on a free port."""
+    """`postseal serve` on a free port. Prints the end of its log if the server or the block fails."""
     command = [str(Path(sys.executable).with_name("postseal")), "serve", "--data-dir", str(home), "--port", "0"]
     command += ["--processes", str(processes), "--json"]
     settings = {"console_port": 0, **settings}
     variables = {ENVIRONMENT_PREFIX + name.upper(): str(value) for name, value in settings.items()}
-    process = subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    try:
-        assert process.stdout is not None
-        line = process.stdout.readline()
-        yield Server(process, *(urlsplit(json.loads(line).get(name, "")).port or 0 for name in ("url", "consoleUrl")))
-    finally:
-        process.terminate()
+    with tempfile.TemporaryFile("a+", errors="replace") as log:
+        process = subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, stderr=log)
+        has_succeeded = False
         try:
-            process.wait(STOP_DEADLINE_S)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
+            assert process.stdout is not None
+            urls = json.loads(process.stdout.readline())
+            yield Server(process, *(urlsplit(urls.get(name, "")).port or 0 for name in ("url", "consoleUrl")))
+            has_succeeded = True
+        finally:
+            process.terminate()
+            try:
+                process.wait(STOP_DEADLINE_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+            if process.wait() or not has_succeeded:
+                log.seek(0)
+                sys.stderr.writelines([f"serve exited with {process.returncode}. Its log ends:\n", *deque(log, 100)])
 
 
 def enrolled(access: Access, names: Iterable[str]) -> list[Device]:
