@@ -220,7 +220,7 @@ def test_bulk_cancel_covers_only_the_credentials_projects(
             )
     assert "Cancel 1 deliveries in all your projects of your tenant?" in remote("delivery", "cancel", "--all").err
     assert f"in project apollo of tenant {tenant}?" in remote("delivery", "cancel", tenant, "apollo", "--all").err
-    assert remote("delivery", "cancel", "--all", "--yes").text == "1 cancelled\n"
+    assert remote("delivery", "cancel", "--all", "--yes").out == "1 cancelled\n"
     monkeypatch.delenv("POSTSEAL_CREDENTIAL")
     assert local("delivery", "cancel", "--all", "--yes").text == "2 cancelled\n"
 
@@ -309,7 +309,7 @@ def test_a_command_for_a_moved_tenant_says_where_to_repeat_it(
     advice = "see its state in `postseal tenant list`. After a move, run the command in the tenant's new cell"
     assert local(*retire).why.endswith(f"or was deleted: {advice}\n")
     advice = "or was deleted: after a move, use the URL of the tenant's new cell"
-    assert remote(*retire).why.endswith(f"{advice}\n")
+    assert remote("hold", "place", tenant, "case", "--reason", "claim").why.endswith(f"{advice}\n")
     why = remote(*send, "--idempotency-key", "command-1").why
     assert f"{advice}. Repeat the command only with --idempotency-key command-1" in why
 
@@ -534,6 +534,38 @@ def test_a_change_that_a_proxy_repeats_runs_once(cli: Cli, url: str, tenant: str
         assert "already submitted" in cli(*create, repeating).why
         assert cli("credential", "list", tenant, "--url", repeating).text.count("sender") == 1
     assert "credentialId" in cli(*create, url).text
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "delivery send-now --all",
+        "delivery cancel --all --yes",
+        "delivery cancel --all",
+        "dead-letter redrive --all --yes",
+        "dead-letter dismiss --all --yes",
+        "dead-letter dismiss --all",
+        "intent cancel --yes",
+        "intent cancel",
+    ],
+)
+def test_a_bulk_change_warns_of_projects_that_the_credential_lacks(
+    remote: Cli, tenant: str, shared_access: Access, command: str
+) -> None:
+    """Without `--yes`, the command ends after it has counted no match."""
+    assert remote(*command.split()).err == ""
+    new_tenant(shared_access, tenant, "later")
+    ran = remote(*command.split())
+    assert (ran.code, ran.err.count("were skipped"), "later" in ran.err) == (0, 1, False)
+    assert remote(*command.split(), tenant, "apollo").err == ""
+
+
+def test_a_bulk_change_that_a_move_ends_may_be_partly_done(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
+    fenced = problem("unavailable", retryable=True, detail="another release's wording", tenantFenced=True)
+    with listening(responding(answer("503 Service Unavailable", fenced))) as port:
+        why = cli("dead-letter", "dismiss", "--all", "--yes", "--url", f"http://127.0.0.1:{port}").why
+    assert why.endswith(f"new cell. {PARTLY_DONE}\n")
 
 
 @pytest.mark.parametrize("detail", ["timed out", f"timed out. {PARTLY_DONE}"])

@@ -486,6 +486,7 @@ def _print(view: View) -> None:
 BULK_WORK_S: Final = 270
 """Extra time to wait for a response, because a bulk operation responds only after its last transaction."""
 RATE_LIMIT_WAIT_S: Final = 10
+USE_NEW_CELL: Final = f"{TENANT_FENCED}: after a move, use the URL of the tenant's new cell"
 
 
 class RemoteUnavailable(PostsealError):
@@ -528,8 +529,12 @@ class RemoteService:
     def run(self, warn: Warn, operation: AnyOperation, request: Request) -> Any:
         """Return the operation's result with all its pages. Raises like `send`."""
         request, if_unknown = _prepare_repeat(operation, request)
+        if_fenced = USE_NEW_CELL  # A move can begin between two transactions of the operation.
+        if if_unknown and (key := getattr(request, "idempotency_key", None)):
+            if_fenced += f". Repeat the command only with --idempotency-key {key}"
         if operation.resumable:
             if_unknown = "The outcome is unknown: repeat the command to complete the change"
+            if_fenced += f". {PARTLY_DONE}"
         pager = Pager(operation, request)
         while pager.request is not None:
             path, values = _encode(operation, pager.request)
@@ -538,27 +543,19 @@ class RemoteService:
                 has_body = operation.fields.keys() - operation.path_fields
                 arguments = {"document": values if has_body else None, "if_unknown": if_unknown}
             work_s = 0 if operation.method == "GET" and operation.atomic else BULK_WORK_S
-            pager.add(self.send(operation.method, path, operation.result_type, work_s=work_s, **arguments))
+            pager.add(self.send(operation.method, path, operation.result_type, if_fenced, work_s=work_s, **arguments))
             for warning in self._transport.warnings:
                 warn(f"warning: {warning}")
         return pager.result
 
-    def send(self, method: str, path: str, result_type: Any, **arguments: Any) -> Any:
+    def send(self, method: str, path: str, result_type: Any, if_fenced: str = USE_NEW_CELL, **arguments: Any) -> Any:
         """Send one request with the arguments of `Transport.call`. Raises AdminError and RemoteUnavailable."""
         try:
             return self._transport.call(method, path, result_type, headers=self._headers, retries=False, **arguments)
         except Refused as error:
             raise AdminError(error.reason, error.detail or error.reason) from None
         except Unavailable as error:
-            if not error.is_fenced:
-                raise RemoteUnavailable(str(error)) from None
-            advice = "after a move, use the URL of the tenant's new cell"
-            # The key matters if the move began between two transactions of the operation.
-            if (document := arguments.get("document")) and (key := document.get("idempotencyKey")):
-                advice += f". Repeat the command only with --idempotency-key {key}"
-            if PARTLY_DONE in str(error):  # Only the service knows whether the change had begun.
-                advice += f". {PARTLY_DONE}"
-            raise RemoteUnavailable(f"{TENANT_FENCED}: {advice}") from None
+            raise RemoteUnavailable(if_fenced if error.is_fenced else str(error)) from None
 
 
 def _encode(operation: AnyOperation, request: Request) -> tuple[str, dict[str, Any]]:

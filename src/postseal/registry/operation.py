@@ -57,6 +57,7 @@ ROWS_PER_STEP: Final = 1000
 MAX_BUSY_PROJECTS: Final = 5  # With a locked table, a bulk change would otherwise wait once for every project.
 NONCE_LIFETIME: Final = timedelta(hours=12)
 TENANT_SKIPPED: Final = "tenant {!r} was skipped because it is not active here: see `postseal tenant list`"
+PROJECTS_SKIPPED: Final = "the credential lacks some projects, which were skipped: use a credential for all projects"
 
 
 class CredentialEnded(Refused):
@@ -629,6 +630,11 @@ class Operation(Generic[In, Out]):
         """Whether every request needs an operator of all the tenant's projects."""
         return self.affects_tenant or not (self.checks_projects or self.fields.keys() & {"project", "projects"})
 
+    @property
+    def is_bulk(self) -> bool:
+        """Whether a request without a project changes or counts the matches in all of the operator's projects."""
+        return "project" in self.fields and (self.resumable or hasattr(self.result_type, "count"))
+
     def request_from(self, other: Request) -> In:
         """Build a request from the fields that it shares with another operation's request."""
         return self.request_type(**{name: getattr(other, name) for name in self.fields if hasattr(other, name)})
@@ -732,6 +738,8 @@ class Operation(Generic[In, Out]):
             if not (is_limited or await operator.covers_tenant()):
                 can_narrow = "project" in self.fields and not self.affects_tenant
                 raise _forbidden("name one of its projects, or " if can_narrow else "")
+            if self.is_bulk and not named and not await operator.covers_tenant():
+                operator.warnings.add(PROJECTS_SKIPPED)
         elif operator.tenant_filter is not None and not await operator.execute(
             "SELECT 1 FROM tenants WHERE tenant = %(tenant)s"
         ):
