@@ -194,6 +194,9 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
         (each.incident, state) for each in first.items + rest.items for state in ("firing", "resolved")
     )
     assert {each["alert"] for each in pushed} == set(alerts.AlertKind)
+    assert {each["text"] for each in pushed if each["state"] == "resolved"} == {
+        f"resolved: {each.subject} {each.detail.partition(': ')[0]}" for each in first.items + rest.items
+    }
 
 
 async def test_alerts_name_the_remedy_for_a_rejection_and_an_unread_subscription(watched: Watched, access: Access):

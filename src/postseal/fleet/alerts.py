@@ -84,7 +84,7 @@ class Alert(Result):
 
 
 class AlertEntry(Alert):
-    """An entry of the alert feed. An incident has one entry for each state."""
+    """An entry of the alert feed. An incident has one entry for each state. Only the firing entry gives advice."""
 
     position: int
     state: Literal["firing", "resolved"]
@@ -466,7 +466,8 @@ class AlertFeed(Result):
 
 READ_FEED: LiteralString = """
 SELECT position, CASE WHEN resolved_at IS NULL THEN 'firing' ELSE 'resolved' END AS state,
-       incident, kind, nullif(project, '') AS project, subject, detail, fired_at, resolved_at
+       incident, kind, nullif(project, '') AS project, subject, fired_at, resolved_at,
+       CASE WHEN resolved_at IS NULL THEN detail ELSE split_part(detail, ': ', 1) END AS detail
 FROM alert_entries a WHERE {matches} AND position > %(after)s ORDER BY position LIMIT %(limit)s
 """.replace("{matches}", MATCHES)
 
