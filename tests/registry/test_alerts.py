@@ -567,8 +567,9 @@ async def test_the_status_reports_that_evaluations_have_stopped(watched: Watched
     await watched.evaluate(CLONE)
     watched.execute(OUTAGE)
     assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
-    watched.execute("UPDATE alert_feeds SET evaluated_at = now() - interval '11 minutes'")
-    assert "over 10 minutes" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+    for offset in ("-11 minutes", "1 day"):  # The second time is from before the clock was set back.
+        watched.execute(f"UPDATE alert_feeds SET evaluated_at = now() + '{offset}'")  # noqa: S608 - the test's value
+        assert "over 10 minutes" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
 
 
 async def test_the_status_reports_a_tenant_that_was_never_evaluated(watched: Watched):

@@ -517,7 +517,8 @@ SELECT nullif(f.evaluated_at, '-infinity') AS evaluated_at, f.project, f.destina
         WHERE tenant = f.tenant AND position > f.pushed ORDER BY position LIMIT 1
     ) THEN 'alerts have waited for over 5 minutes: check that `serve` runs, that it has the file of the tenant''s '
            'signing key, and that the destination is not full. See `alerts_not_pushed` in the log of `serve`'
-    WHEN coalesce(nullif(f.evaluated_at, '-infinity'), t.created_at) < now() - interval '10 minutes'
+    WHEN coalesce(nullif(f.evaluated_at, '-infinity'), t.created_at)
+         NOT BETWEEN now() - interval '10 minutes' AND clock_timestamp()
     THEN 'alerts have not been evaluated for over 10 minutes: check that `serve` runs and does not keep restarting'
     WHEN cardinality(f.failed_kinds) > 0
     THEN 'the last evaluation failed for ' || array_to_string(f.failed_kinds, ', ')
