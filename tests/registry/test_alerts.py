@@ -234,6 +234,58 @@ async def test_an_incident_is_announced_once_and_once_more_at_its_end(
     assert await watched.evaluate(age) == ["resolved", "firing"]
 
 
+@pytest.mark.parametrize(
+    ("before", "change"),
+    [
+        pytest.param([SILENCE], WAIT, id="fires"),
+        pytest.param([SILENCE], RETURN, id="disappears"),
+        pytest.param([SILENCE, WAIT, RETURN], SILENCE, id="returns"),
+        pytest.param([SILENCE, WAIT, RETURN], WAIT, id="resolves"),
+    ],
+)
+async def test_a_locked_incident_delays_only_itself(watched: Watched, before: list[str], change: str):
+    def read(device: str) -> object:
+        query = "SELECT is_present, fired_at IS NULL FROM incidents WHERE subject = 'device/' || %s"
+        return owner.execute(query, [device]).fetchall()
+
+    enrol(watched.access, "locked")
+    watched.execute("INSERT INTO presence VALUES ('acme', 'locked', 'apollo') ON CONFLICT DO NOTHING")
+    await watched.evaluate(*before)
+    watched.execute(f"{change}; INSERT INTO incidents VALUES ('acme', 'unclaimed', '', '', DEFAULT, '', false)")
+    with as_owner(watched.access) as owner:
+        with owner.transaction():
+            owner.execute("SELECT FROM incidents WHERE subject <> 'device/sensor' FOR UPDATE")
+            await watched.evaluate("SELECT")
+        assert read("locked") != read("sensor")
+        await watched.evaluate("SELECT")
+        assert read("locked") == read("sensor")
+
+
+async def test_a_lasting_problem_is_neither_written_nor_locked(watched: Watched):
+    await watched.evaluate(CLONE)
+    with as_owner(watched.access) as owner:
+        [before] = owner.execute("SELECT xmin, xmax FROM incidents")
+        await watched.evaluate("SELECT")
+        assert list(owner.execute("SELECT xmin, xmax FROM incidents")) == [before]
+
+
+async def test_a_project_that_a_device_has_left_gets_no_alert_about_its_credential(watched: Watched, access: Access):
+    new_tenant(access, "acme", "zeus")
+    moved = """
+        INSERT INTO streams (tenant, producer, project) VALUES ('acme', 'sensor', 'zeus');
+        UPDATE devices SET left_projects = '{apollo}';
+        UPDATE credentials SET created_at = now() - interval '80 days', expires_at = now() + interval '1 day'"""
+    await watched.evaluate(moved)
+    assert [each.project for each in (await alerts.list_alerts(watched.operator, AlertQuery())).items] == ["zeus"]
+
+
+async def test_the_alert_for_a_gone_destination_says_to_enable_it(watched: Watched, access: Access):
+    new_destination(access)
+    await watched.evaluate("UPDATE destinations SET disabled_at = now(), disabled_reason = 'gone'", WAIT)
+    [alert] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    assert alert.detail.endswith("then run `postseal destination enable`")
+
+
 async def test_an_incident_fires_and_ends_although_the_clock_was_set_back(watched: Watched):
     set_back = "UPDATE incidents SET changed_at = now() + interval '1 day'"
     assert await watched.evaluate(SILENCE, set_back) == ["firing"]

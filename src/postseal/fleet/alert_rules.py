@@ -100,8 +100,9 @@ WHERE i.tenant = %(tenant)s AND i.kind = 'unclaimed'
 ABOUT_DEVICES: LiteralString = """
 SELECT coalesce(found.project, s.project), 'device/' || found.device, '{detail}'
 FROM ({query}) AS found (device, project)
-CROSS JOIN LATERAL (SELECT retired_at FROM devices WHERE tenant = %(tenant)s AND device = found.device LIMIT 1) AS d
-LEFT JOIN LATERAL (SELECT project FROM ({own_streams}) AS own WHERE found.project IS NULL) AS s ON true
+CROSS JOIN LATERAL (SELECT * FROM devices WHERE tenant = %(tenant)s AND device = found.device LIMIT 1) AS d
+LEFT JOIN LATERAL (SELECT project FROM ({own_streams}) AS own WHERE found.project IS NULL) AS s
+       ON s.project <> ALL (d.left_projects)
 WHERE d.retired_at IS NULL AND coalesce(found.project, s.project) IS NOT NULL
 """.replace("{own_streams}", health.OWN_STREAMS)
 
@@ -119,7 +120,8 @@ WHERE d.tenant = %(tenant)s AND d.mode = 'push'
 """
 DESTINATION_FAILS: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
-       concat('fails with ', h.last_code, ': check the receiver with `postseal destination test`')
+       concat('fails with ', h.last_code, ': check the receiver with `postseal destination test`',
+              CASE WHEN d.disabled_reason = 'gone' THEN ', then run `postseal destination enable`' END)
 {PUSH_DESTINATIONS}
   AND (d.disabled_reason = 'gone' OR (d.disabled_at IS NULL AND {FAILING}))
 """

@@ -3,6 +3,7 @@
 The queries in `alert_rules` find the current problems. An incident fires once its problem has lasted for the rule's
 delay, and is resolved once the problem has been absent for RESOLVE_AFTER_S. Both steps append to the feed in the same
 transaction, under a lock on the feed's row. So any number of processes announce each step exactly once.
+An incident that another session has locked is skipped, so that it delays no other alert.
 
 A stored time in the future means that the database's clock was set back. Such a time does not count as recent.
 
@@ -153,18 +154,20 @@ RECORD_FAILURES: LiteralString = """
 UPDATE alert_feeds SET failed_kinds = %(kinds)s::text[] WHERE tenant = %(tenant)s AND failed_kinds <> %(kinds)s::text[]
 """
 LOCK_FEED: LiteralString = "SELECT FROM alert_feeds WHERE tenant = %(tenant)s FOR NO KEY UPDATE"
-# Only changes are written, so a lasting problem costs no writes.
+# Only changes are locked and written, so a lasting problem costs no writes.
 OBSERVE: LiteralString = """
 WITH found AS MATERIALIZED (
     SELECT project COLLATE "C", subject COLLATE "C", min(detail) AS detail
     FROM ({query}) AS f (project, subject, detail) GROUP BY 1, 2
 ), known AS MATERIALIZED (
-    SELECT project, subject, detail FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s AND is_present
+    SELECT ctid, project, subject, CASE WHEN is_present THEN detail END AS detail
+    FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s
 )
 INSERT INTO incidents (tenant, kind, project, subject, detail, is_present)
 SELECT %(tenant)s, %(kind)s, project, subject, coalesce(f.detail, k.detail), f.detail IS NOT NULL
 FROM found f FULL JOIN known k USING (project, subject)
-WHERE f.detail IS DISTINCT FROM k.detail
+WHERE CASE WHEN f.detail IS DISTINCT FROM k.detail
+           THEN k.ctid IS NULL OR EXISTS (SELECT FROM incidents WHERE ctid = k.ctid FOR UPDATE SKIP LOCKED) END
 LIMIT %(limit)s
 ON CONFLICT (tenant, kind, project, subject) DO UPDATE
 SET detail = excluded.detail, is_present = excluded.is_present,
@@ -173,12 +176,16 @@ SET detail = excluded.detail, is_present = excluded.is_present,
 OBSERVE_UNCLAIMED: LiteralString = OBSERVE.replace(
     "{query}", "SELECT project, destination, '' FROM ({unclaimed} ORDER BY d.stream LIMIT %(max_devices)s) AS u"
 ).replace("{unclaimed}", UNCLAIMED)
-DELETE_ABSENT: LiteralString = "DELETE FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present"
+DELETE_ABSENT: LiteralString = """
+DELETE FROM incidents WHERE ctid = ANY (ARRAY(
+    SELECT ctid FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present FOR UPDATE SKIP LOCKED
+))
+"""
 # A device on a timer may have missed its run during an outage. So `device_silent` also waits for the project's silence
 # limit after an outage, but at most an hour. That wait starts no later than the incident, so outages cannot add up.
 ANNOUNCE: LiteralString = """
-WITH fired AS (
-    UPDATE incidents i SET fired_at = now()
+WITH due AS (
+    SELECT ctid FROM incidents i
     WHERE tenant = %(tenant)s AND kind = %(kind)s AND is_present AND fired_at IS NULL
       AND (changed_at > clock_timestamp() OR now() - make_interval(secs => %(delay_s)s) >= greatest(
           changed_at,
@@ -188,13 +195,18 @@ WITH fired AS (
                                           WHERE j.tenant = i.tenant AND j.project = i.project))
           END
       ))
-    RETURNING *, NULL::timestamptz AS resolved_at
-), ended AS (
-    DELETE FROM incidents
+    FOR UPDATE SKIP LOCKED
+), absent AS (
+    SELECT ctid FROM incidents
     WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present
       AND (fired_at IS NULL OR changed_at <= now() - make_interval(secs => %(resolve_after_s)s)
            OR changed_at > clock_timestamp())
-    RETURNING *, now() AS resolved_at
+    FOR UPDATE SKIP LOCKED
+), fired AS (
+    UPDATE incidents SET fired_at = now() WHERE ctid = ANY (ARRAY(TABLE due))
+    RETURNING *, NULL::timestamptz AS resolved_at
+), ended AS (
+    DELETE FROM incidents WHERE ctid = ANY (ARRAY(TABLE absent)) RETURNING *, now() AS resolved_at
 ), appended AS (
     INSERT INTO alert_entries (tenant, position, incident, kind, project, subject, detail, fired_at, resolved_at)
     SELECT tenant, (SELECT head FROM alert_feeds WHERE tenant = %(tenant)s) + row_number() OVER (),
