@@ -183,7 +183,7 @@ def serving(home: Path, settings: Mapping[str, object], processes: int = PROCESS
         has_succeeded = False
         try:
             assert process.stdout is not None
-            urls = json.loads(process.stdout.readline())
+            urls: dict[str, str] = json.loads(process.stdout.readline())
             yield Server(process, *(urlsplit(urls.get(name, "")).port or 0 for name in ("url", "consoleUrl")))
             has_succeeded = True
         finally:
