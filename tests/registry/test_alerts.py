@@ -3,9 +3,9 @@
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass, replace
-from itertools import count, zip_longest
+from itertools import count, takewhile, zip_longest
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -14,7 +14,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from fleet import add_key, as_owner, enrol, issue, local_operator
-from outgoing import decision, delivery_request, insert_intent, new_destination, new_tenant, signing_key
+from outgoing import Destination, decision, delivery_request, insert_intent, new_destination, new_tenant, signing_key
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Database, Part
 from postseal.delivery import broadcasts, intents
@@ -23,7 +23,8 @@ from postseal.delivery.enqueue import Outbox, outbox_of
 from postseal.delivery.relay import Relay
 from postseal.errors import AdminError, Refused
 from postseal.fleet import alerts
-from postseal.fleet.alerts import AlertFeedQuery, AlertQuery, AlertWebhook, Evaluator
+from postseal.fleet.alert_rules import RULES, AlertKind
+from postseal.fleet.alerts import AlertFeedQuery, AlertQuery, AlertWebhook, Evaluator, _observe_unclaimed
 from postseal.registry.operation import Operator, Request
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -42,12 +43,26 @@ ON_CALL = AlertWebhook("apollo", "on-call")
 
 @dataclass
 class Watched:
-    """The tenant acme with the device sensor."""
+    """The tenant acme with the device sensor. Only the rule `device_cloned` runs, unless the test calls `watch`."""
 
     access: Access
     operator: Operator
     outbox: Outbox
+    monkeypatch: pytest.MonkeyPatch
     is_disk_low: bool = False
+
+    def watch(self, *kinds: str) -> None:
+        """Evaluate only these rules, because planning the others would take most of a test's time."""
+        chosen = set(map(AlertKind, kinds))
+        self.monkeypatch.setattr(alerts, "RULES", [each for each in RULES if each.kind in chosen])
+        search = _observe_unclaimed if AlertKind.NO_PROGRESS in chosen else AsyncMock()
+        self.monkeypatch.setattr(alerts, "_observe_unclaimed", search)
+
+    def add_devices(self, cases: Iterable[str]) -> dict[str, Destination]:
+        """Enrol a device for each case, and return the destinations of their commands."""
+        names = {case: enrol(self.access, case.replace(" ", "-")).name for case in cases}
+        self.execute("INSERT INTO presence SELECT tenant, device, 'apollo' FROM devices ON CONFLICT DO NOTHING")
+        return {case: new_destination(self.access, name, mode="pull") for case, name in names.items()}
 
     def evaluator(self) -> Evaluator:
         """Return the evaluator of another process."""
@@ -80,13 +95,16 @@ async def watched(
     monkeypatch.setattr(alerts, "REST_FACTOR", 0)
     enrol(access, "sensor")
     signing_key(access, tmp_path / "keys")
-    async with Database(access.of(Part.DELIVERY), prepare=False) as delivery:
-        watched = Watched(access, operator, outbox_of(Settings(signing_keys_dir=str(tmp_path / "keys")), delivery))
+    async with Database(access.of(Part.DELIVERY), prepare=True) as delivery:
+        outbox = outbox_of(Settings(signing_keys_dir=str(tmp_path / "keys")), delivery)
+        watched = Watched(access, operator, outbox, monkeypatch)
+        watched.watch("device_cloned")
         watched.execute("INSERT INTO presence VALUES ('acme', 'sensor', 'apollo') ON CONFLICT DO NOTHING")
         yield watched
 
 
 async def test_a_blocked_alert_names_the_cause(watched: Watched, access: Access):
+    watched.watch("device_blocked")
     for name in ("full", "keyless"):
         enrol(access, name)
     blocked = """
@@ -104,6 +122,7 @@ async def test_a_blocked_alert_names_the_cause(watched: Watched, access: Access)
 
 
 async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(watched: Watched, access: Access):
+    watched.watch(*AlertKind)
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
     orders, idle = new_destination(access), new_destination(access, "idle")
@@ -200,6 +219,7 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
 
 
 async def test_alerts_name_the_remedy_for_a_rejection_and_an_unread_subscription(watched: Watched, access: Access):
+    watched.watch("dead_letters", "no_progress")
     commands = new_destination(access, "sensor", mode="pull")
     await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor")], "test")
     commands.end(1, "dead", "rejected")
@@ -219,6 +239,7 @@ async def test_alerts_name_the_remedy_for_a_rejection_and_an_unread_subscription
 async def test_an_incident_is_announced_once_and_once_more_at_its_end(
     watched: Watched, monkeypatch: pytest.MonkeyPatch
 ):
+    watched.watch("device_silent")
     assert await watched.evaluate(SILENCE, RETURN, WAIT) == []
     assert await watched.evaluate(SILENCE, WAIT) == ["firing"]
     assert await watched.evaluate(WAIT, RETURN, SILENCE, WAIT, RETURN) == ["firing"]
@@ -244,6 +265,8 @@ async def test_an_incident_is_announced_once_and_once_more_at_its_end(
     ],
 )
 async def test_a_locked_incident_delays_only_itself(watched: Watched, before: list[str], change: str):
+    watched.watch("device_silent")
+
     def read(device: str) -> object:
         query = "SELECT is_present, fired_at IS NULL FROM incidents WHERE subject = 'device/' || %s"
         return owner.execute(query, [device]).fetchall()
@@ -251,14 +274,21 @@ async def test_a_locked_incident_delays_only_itself(watched: Watched, before: li
     enrol(watched.access, "locked")
     watched.execute("INSERT INTO presence VALUES ('acme', 'locked', 'apollo') ON CONFLICT DO NOTHING")
     await watched.evaluate(*before)
-    watched.execute(f"{change}; INSERT INTO incidents VALUES ('acme', 'unclaimed', '', '', DEFAULT, '', false)")
+    watched.execute(change)
     with as_owner(watched.access) as owner:
         with owner.transaction():
-            owner.execute("SELECT FROM incidents WHERE subject <> 'device/sensor' FOR UPDATE")
+            owner.execute("SELECT FROM incidents WHERE subject = 'device/locked' FOR UPDATE")
             await watched.evaluate("SELECT")
         assert read("locked") != read("sensor")
         await watched.evaluate("SELECT")
         assert read("locked") == read("sensor")
+
+
+async def test_a_locked_incident_does_not_fail_the_search_for_missed_commands(watched: Watched):
+    watched.execute("INSERT INTO incidents VALUES ('acme', 'unclaimed', 'apollo', 'sensor', DEFAULT, '', false)")
+    with as_owner(watched.access) as owner, owner.transaction():
+        owner.execute("SELECT FROM incidents FOR UPDATE")
+        await watched.operator.transact(_observe_unclaimed)
 
 
 async def test_a_lasting_problem_is_neither_written_nor_locked(watched: Watched):
@@ -270,6 +300,7 @@ async def test_a_lasting_problem_is_neither_written_nor_locked(watched: Watched)
 
 
 async def test_a_project_that_a_device_has_left_gets_no_alert_about_its_credential(watched: Watched, access: Access):
+    watched.watch("credential_expiring")
     new_tenant(access, "acme", "zeus")
     moved = """
         INSERT INTO streams (tenant, producer, project) VALUES ('acme', 'sensor', 'zeus');
@@ -280,6 +311,7 @@ async def test_a_project_that_a_device_has_left_gets_no_alert_about_its_credenti
 
 
 async def test_the_alert_for_a_gone_destination_says_to_enable_it(watched: Watched, access: Access):
+    watched.watch("destination_failing")
     new_destination(access)
     await watched.evaluate("UPDATE destinations SET disabled_at = now(), disabled_reason = 'gone'", WAIT)
     [alert] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
@@ -287,6 +319,7 @@ async def test_the_alert_for_a_gone_destination_says_to_enable_it(watched: Watch
 
 
 async def test_an_incident_fires_and_ends_although_the_clock_was_set_back(watched: Watched):
+    watched.watch("device_silent")
     set_back = "UPDATE incidents SET changed_at = now() + interval '1 day'"
     assert await watched.evaluate(SILENCE, set_back) == ["firing"]
     assert await watched.evaluate(RETURN, set_back) == ["firing", "resolved"]
@@ -311,6 +344,7 @@ async def test_devices_get_a_bounded_time_to_return_after_an_outage(
     watched: Watched, limit: str, first: str, later: str, steps: int
 ):
     """Regression: a device whose timer had fired during the outage was reported before its next run."""
+    watched.watch("device_silent")
     await watched.evaluate(f"UPDATE projects SET max_silence = '{limit}'")  # noqa: S608 - the test's value
     silence = "UPDATE presence SET last_seen_at = now() - interval '4 days'"
     step = f"{FIVE_MINUTES_PASS}; {later}"
@@ -320,6 +354,7 @@ async def test_devices_get_a_bounded_time_to_return_after_an_outage(
 
 async def test_a_slow_round_of_evaluations_is_no_outage(watched: Watched, access: Access):
     """Regression: with many tenants, each tenant had a gap between its evaluations, so every silence alert was late."""
+    watched.watch("device_silent")
     new_tenant(access, "other")
     slow_round = f"{OUTAGE} WHERE tenant = 'acme'"
     await watched.evaluate("SELECT", f"{SILENCE}; {slow_round}", f"{FIVE_MINUTES_PASS}; {slow_round}")
@@ -327,6 +362,7 @@ async def test_a_slow_round_of_evaluations_is_no_outage(watched: Watched, access
 
 
 async def test_an_outage_delays_no_other_alert_and_no_later_silence(watched: Watched):
+    watched.watch("device_silent", "device_cloned")
     await watched.evaluate("SELECT", f"{OUTAGE}; {CLONE}")
     assert await watched.firing() == {"device_cloned device/sensor"}
     await watched.evaluate(*[FIVE_MINUTES_PASS] * 3, SILENCE, FIVE_MINUTES_PASS)
@@ -334,6 +370,7 @@ async def test_an_outage_delays_no_other_alert_and_no_later_silence(watched: Wat
 
 
 async def test_future_times_hide_no_problem(watched: Watched, access: Access):
+    watched.watch("device_silent", "device_cloned", "no_progress")
     idle = new_destination(access, "idle")
     await watched.outbox.enqueue("acme", "apollo", [delivery_request("idle")], "test")
     idle.queued(1, "due_at = now() - interval '1 hour'")
@@ -377,16 +414,23 @@ OVERDUE_COMMANDS = {
 }
 
 
-@pytest.mark.parametrize("case", OVERDUE_COMMANDS)
-async def test_an_overdue_command_is_reported_only_if_its_device_could_handle_it(
-    watched: Watched, access: Access, case: str
-):
-    change, is_reported = OVERDUE_COMMANDS[case]
-    new_destination(access, "sensor", mode="pull")
-    await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor"), delivery_request("sensor")], "test")
+def restrict(update: str, device: Destination) -> str:
+    """Restrict an UPDATE to the rows of one device."""
+    key = f"device = '{device.name}'" if update.split()[1] in ("presence", "devices") else f"stream = {device.stream}"
+    return f"{update} {'AND' if 'WHERE' in update else 'WHERE'} {key}"
+
+
+async def test_an_overdue_command_is_reported_only_if_its_device_could_handle_it(watched: Watched):
+    watched.watch("no_progress")
+    devices = watched.add_devices(OVERDUE_COMMANDS)
+    requests = [delivery_request(each.name) for each in devices.values() for _ in range(2)]
+    await watched.outbox.enqueue("acme", "apollo", requests, "test")
     watched.execute("UPDATE destinations SET unordered = false; UPDATE queue SET due_at = now() - interval '30 min'")
-    await watched.evaluate(change, WAIT, WAIT)
-    assert ("no_progress device/sensor" in await watched.firing()) == is_reported
+    changes = [restrict(change, devices[case]) for case, (change, _) in OVERDUE_COMMANDS.items()]
+    await watched.evaluate(";".join(changes), WAIT, WAIT)
+    assert await watched.firing() == {
+        f"no_progress device/{devices[case].name}" for case, (_, is_reported) in OVERDUE_COMMANDS.items() if is_reported
+    }
 
 
 TWO_MINUTES_PASS = """
@@ -418,38 +462,48 @@ TIMELINES = {
 }
 
 
-@pytest.mark.parametrize("case", TIMELINES)
-async def test_commands_stall_only_while_an_online_device_keeps_missing_them(
-    watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch, case: str
-):
-    """Regression: commands that expired or were replaced raised no alert, and neither did a device on a timer."""
-    requests, arrivals, is_reported = TIMELINES[case]
-    monkeypatch.setattr(alerts, "RULES", [each for each in alerts.RULES if each.kind == "no_progress"])
-    commands, waiting, sequences = new_destination(access, "sensor", mode="pull"), list[int](), count(1)
+def play(device: Destination, requests: str, arrivals: str) -> Iterator[list[str]]:
+    """End the commands of each step of a timeline, and yield the step's other changes."""
+    waiting, sequences = list[int](), count(1)
     for request, arrival in zip_longest(requests, arrivals, fillvalue="."):
+        updates = [] if request == "." else [f"{RETURN}, reported_at = now()"]
         if arrival == "p" and waiting:
-            commands.end(waiting.pop(), "expired", attempts=0)
+            device.end(waiting.pop(), "expired", attempts=0)
         if arrival != ".":
-            await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor")], "test")
             waiting.append(next(sequences))
         if arrival in "xc":
-            commands.end(waiting.pop(), "expired" if arrival == "x" else "cancelled", attempts=0)
+            device.end(waiting.pop(), "expired" if arrival == "x" else "cancelled", attempts=0)
         while request == "h" and waiting:
-            commands.end(waiting.pop(), "delivered")
-            watched.execute("UPDATE destination_health SET last_success_at = now()")
+            device.end(waiting.pop(), "delivered")
+            updates.append("UPDATE destination_health SET last_success_at = now()")
         if request == "l":
-            watched.execute(f"{LEASED}, attempt = 1, due_at = now() + interval '3 minutes'")
-        if request != ".":
-            watched.execute(f"{RETURN}, reported_at = now()")
-        await watched.evaluator().once()
+            updates.append(f"{LEASED}, attempt = 1, due_at = now() + interval '3 minutes'")
+        yield [restrict(each, device) for each in updates]
+
+
+async def test_commands_stall_only_while_an_online_device_keeps_missing_them(watched: Watched):
+    """Regression: commands that expired or were replaced raised no alert, and neither did a device on a timer."""
+    watched.watch("no_progress")
+    devices = watched.add_devices(TIMELINES)
+    playing = {case: play(device, *TIMELINES[case][:2]) for case, device in devices.items()}
+    for step in takewhile(lambda _: playing, count()):
+        if arriving := [devices[case].name for case in playing if TIMELINES[case][1][step : step + 1].strip(".")]:
+            await watched.outbox.enqueue("acme", "apollo", list(map(delivery_request, arriving)), "test")
+        updates = {case: next(steps, None) for case, steps in playing.items()}
+        await watched.evaluate(";".join(update for each in updates.values() for update in each or ()))
+        for case in [case for case, each in updates.items() if each is None]:
+            del playing[case]
+            feed = (await alerts.read_alert_feed(watched.operator, AlertFeedQuery())).items
+            states = [each.state for each in feed if each.subject == f"device/{devices[case].name}"]
+            assert states == ["firing"] * TIMELINES[case][2], case
         watched.execute(TWO_MINUTES_PASS)
-    assert await watched.evaluate("SELECT") == ["firing"] * is_reported
 
 
 async def test_a_timeout_in_the_search_for_missed_commands_stops_no_other_alert(
     watched: Watched, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: the search reads the whole fleet, and shared its transaction with the rule `no_progress`."""
+    watched.watch("no_progress")
     monkeypatch.setattr(alerts, "OBSERVE_UNCLAIMED", "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(60)")
     stuck = "UPDATE presence SET reported_at = now(), waiting = 1, oldest_waiting_at = now() - interval '1 hour'"
     for statement in (stuck, WAIT):
@@ -463,6 +517,7 @@ async def test_a_limited_number_of_devices_is_watched_for_missed_commands(
     watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: a large fleet without receivers made the rule time out."""
+    watched.watch("no_progress")
     monkeypatch.setattr(alerts, "MAX_UNCLAIMED", 1)
     for name in ("offline", "sensor", "later"):
         if name != "sensor":
@@ -478,6 +533,7 @@ async def test_a_limited_number_of_devices_is_watched_for_missed_commands(
 
 @pytest.mark.parametrize("code", ["NULL", "'destination_full'"])
 async def test_intents_and_broadcasts_that_no_worker_signs_are_reported(watched: Watched, access: Access, code: str):
+    watched.watch("intents_refused", "no_progress")
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
     new_destination(access, "robot", mode="pull")
@@ -501,6 +557,7 @@ async def test_refused_intents_are_reported_by_code_until_they_are_signed_or_can
     watched: Watched, access: Access
 ):
     """An expired intent and a full destination raise no alert, like an expired or waiting delivery."""
+    watched.watch("intents_refused", "no_progress")
     new_destination(access)
     new_destination(access, "offline", mode="pull", max_pending=1)
     requests = [delivery_request(idempotency_key="key:taken"), delivery_request("offline")]
@@ -533,6 +590,7 @@ async def test_refused_intents_are_reported_by_code_until_they_are_signed_or_can
 
 async def test_intents_behind_a_full_destination_do_not_report_their_old_code(watched: Watched, access: Access):
     """Regression: the alert advised cancelling valid intents, although their destination existed by then."""
+    watched.watch("intents_refused", "no_progress")
     for name in "abcd":
         insert_intent(access, destination="late", idempotency_key=name, data=json.dumps(decision()))
     relay = Relay(watched.outbox, watched.outbox.database, poll_s=1)
@@ -550,6 +608,7 @@ async def test_intents_behind_a_full_destination_do_not_report_their_old_code(wa
 
 
 async def test_the_detail_follows_the_problem_without_a_new_alert(watched: Watched, access: Access):
+    watched.watch("dead_letters")
     new_destination(access)
     await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
     await watched.evaluate(
@@ -564,6 +623,7 @@ async def test_the_detail_follows_the_problem_without_a_new_alert(watched: Watch
 
 
 async def test_concurrent_evaluators_announce_and_push_once(watched: Watched, access: Access):
+    watched.watch("device_cloned", "disk_low")
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
     watched.execute(f"{CLONE}, disk_free_bytes = 0")
@@ -576,6 +636,7 @@ async def test_concurrent_evaluators_announce_and_push_once(watched: Watched, ac
 
 
 async def test_a_full_disk_stops_only_the_alerts_after_its_own(watched: Watched, access: Access):
+    watched.watch("device_cloned", "disk_low")
     webhook, disk = new_destination(access, "on-call"), Mock(has_room=False)
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
     watched.outbox, watched.is_disk_low = replace(watched.outbox, gate=WriteGate(disk)), True
@@ -596,6 +657,7 @@ async def test_a_full_disk_stops_only_the_alerts_after_its_own(watched: Watched,
 async def test_a_durability_problem_also_stops_the_disk_alert(
     watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
 ):
+    watched.watch("disk_low")
     monkeypatch.setattr("postseal.database.access.find_durability_problem", AsyncMock(return_value="fsync is off"))
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
@@ -652,6 +714,7 @@ async def test_a_slow_tenant_delays_neither_the_next_tenant_nor_the_next_round(
 
 
 async def test_a_failing_webhook_causes_no_loop_and_misses_nothing(watched: Watched, access: Access):
+    watched.watch("device_cloned", "destination_failing", "dead_letters")
     webhook = new_destination(access, "on-call", max_pending=1)
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
     await watched.evaluate(CLONE, "UPDATE presence SET cloned_at = NULL", WAIT)
@@ -674,7 +737,7 @@ async def test_a_process_that_cannot_sign_leaves_the_tenant_to_the_others(
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
     keyless = outbox_of(Settings(signing_keys_dir=str(tmp_path / "empty")), watched.outbox.database)
-    await Watched(access, watched.operator, keyless).evaluate(CLONE)
+    await replace(watched, outbox=keyless).evaluate(CLONE)
     await watched.evaluator().once()
     assert len(webhook.rows()) == 1
 
@@ -682,6 +745,7 @@ async def test_a_process_that_cannot_sign_leaves_the_tenant_to_the_others(
 async def test_a_slow_signer_pushes_all_alerts_without_a_warning(
     watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
 ):
+    watched.watch("device_cloned", "disk_low")
     monkeypatch.setattr("postseal.delivery.enqueue.MAX_SIGNED_BYTES", 0)  # Each transaction signs one request.
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
@@ -715,6 +779,7 @@ async def test_a_device_never_gets_the_alerts(watched: Watched, access: Access):
 
 
 async def test_alerts_stay_in_their_tenant_and_project(watched: Watched, access: Access, database: Database):
+    watched.watch("device_cloned", "disk_low")
     enrol(access, "sensor", tenant="globex")
     new_tenant(access, "acme", "zeus")
     watched.is_disk_low = True
@@ -808,6 +873,7 @@ async def test_logging_a_change_waits_for_the_tenants_turn(watched: Watched, mon
 
 async def test_a_busy_tenant_logs_and_pushes_without_a_turn(watched: Watched, monkeypatch: pytest.MonkeyPatch):
     """Two tenants that paused during their turns delayed the alerts of all others."""
+    watched.watch("device_cloned", "no_progress")
     monkeypatch.setattr(alerts, "CONCURRENT_TURNS", 1)
     monkeypatch.setattr(alerts, "HEAD_START_S", 600)  # The search for the next tenant takes a turn too.
     new_destination(watched.access, "on-call")
@@ -836,6 +902,7 @@ async def test_the_time_after_a_turn_earns_no_rest(watched: Watched, monkeypatch
 
 async def test_a_round_of_small_tenants_never_rests(watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch):
     """Regression: each tenant waited for the previous tenant's rest, so a round of 500 tenants took two minutes."""
+    watched.watch("disk_low")
     for name in ("REST_FACTOR", "SHORT_TURN_S", "HEAD_START_S"):
         monkeypatch.setattr(alerts, name, 1e6)
     enrol(access, "sensor", tenant="globex")
