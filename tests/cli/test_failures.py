@@ -151,23 +151,21 @@ def test_wrong_password_in_the_url_is_not_printed(cli: Cli, access: Access) -> N
     assert CANARY not in ran.err
 
 
-@pytest.mark.parametrize("command", ["tenant list", "sweep --dry-run"])
-def test_an_expired_password_gets_advice_that_works(
-    cli: Cli, empty: Access, monkeypatch: pytest.MonkeyPatch, command: str
-) -> None:
+def test_an_expired_password_gets_advice_that_works(cli: Cli, empty: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     """New passwords do not move the expiry. The sweep's login is first used by its pool, which only times out."""
     empty.migrate()
     for name, text in (on(empty) | {"POSTSEAL_ROLE_PREFIX": empty.prefix}).items():
         monkeypatch.setenv(name, text)
-    role = f"{empty.prefix}_{'sweep' if 'sweep' in command else 'admin'}"
-    with as_owner(empty) as owner:
-        owner.execute(f"ALTER ROLE {role} VALID UNTIL '2000-01-01'".encode())
-        why = cli(*command.split()).why
-        assert "outcome is unknown" not in why
-        advice = re.search("cannot reach the database: .*password authentication failed.*`(ALTER ROLE .+?)`", why)
-        assert advice, why
-        owner.execute(advice[1].encode())
-    assert cli(*command.split()).code == 0
+    for command in ("tenant list", "sweep --dry-run"):
+        role = f"{empty.prefix}_{'sweep' if 'sweep' in command else 'admin'}"
+        with as_owner(empty) as owner:
+            owner.execute(f"ALTER ROLE {role} VALID UNTIL '2000-01-01'".encode())
+            why = cli(*command.split()).why
+            assert "outcome is unknown" not in why
+            advice = re.search("cannot reach the database: .*password authentication failed.*`(ALTER ROLE .+?)`", why)
+            assert advice, why
+            owner.execute(advice[1].encode())
+        assert cli(*command.split()).code == 0
 
 
 def test_a_refused_login_of_the_owner_has_no_unknown_outcome(
@@ -311,11 +309,11 @@ def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encod
     assert "c4nary" not in ran.stderr
 
 
-def test_json_in_an_argument_is_not_taken_for_a_login() -> None:
-    data = '{"n":1,"to":"ann@example.com"}'
-    command = [POSTSEAL, "device", "status", data, "nats://c4nary@host"]
-    ran = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert f"{data} nats://***@host" in ran.stderr
+def test_json_in_an_argument_is_not_taken_for_a_login(monkeypatch: pytest.MonkeyPatch) -> None:
+    data, stderr = '{"n":1,"to":"ann@example.com"}', io.StringIO()
+    monkeypatch.setattr("sys.argv", ["postseal", data, "nats://c4nary@host"])
+    SecretFilter(stderr).write(f"{data} nats://c4nary@host")
+    assert stderr.getvalue() == f"{data} nats://***@host"
 
 
 def test_a_large_argument_does_not_delay_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -324,24 +322,22 @@ def test_a_large_argument_does_not_delay_the_start(monkeypatch: pytest.MonkeyPat
     assert SecretFilter(io.StringIO()).write("text") == 4
 
 
-@pytest.mark.parametrize(
-    ("action", "message"),
-    [
-        ("RAISE insufficient_privilege", "refused: insufficient_privilege. Use the login that owns the database"),
-        ("RAISE lock_not_available", "refused: lock_not_available. Another session holds the lock"),
-        ("RAISE disk_full", "refused: disk_full. The database's disk is full. Free some space"),
-        ("RAISE io_error", "refused: io_error. See PostgreSQL's log"),
-        ("PERFORM pg_terminate_backend(pg_backend_pid())", "lost the connection to the database: .+ try again"),
-    ],
-    ids=["privilege", "lock", "disk", "other", "connection"],
-)
-def test_a_database_error_has_its_cause_and_a_remedy(
-    on_database: Cli, access: Access, action: LiteralString, message: str
-) -> None:
-    with as_owner(access) as owner:
-        owner.execute(f"CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN {action}; END'")
-        owner.execute("CREATE TRIGGER fail BEFORE INSERT ON tenants EXECUTE FUNCTION fail()")
-    assert re.search(message, on_database("tenant", "create", "acme").why)
+DATABASE_ERRORS = [
+    ("RAISE insufficient_privilege", "refused: insufficient_privilege. Use the login that owns the database"),
+    ("RAISE lock_not_available", "refused: lock_not_available. Another session holds the lock"),
+    ("RAISE disk_full", "refused: disk_full. The database's disk is full. Free some space"),
+    ("RAISE io_error", "refused: io_error. See PostgreSQL's log"),
+    ("PERFORM pg_terminate_backend(pg_backend_pid())", "lost the connection to the database: .+ try again"),
+]
+
+
+def test_a_database_error_has_its_cause_and_a_remedy(on_database: Cli, access: Access) -> None:
+    for action, message in DATABASE_ERRORS:
+        with as_owner(access) as owner:
+            body = f"BEGIN {action}; END"
+            owner.execute(f"CREATE OR REPLACE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS '{body}'".encode())
+            owner.execute("CREATE OR REPLACE TRIGGER fail BEFORE INSERT ON tenants EXECUTE FUNCTION fail()")
+        assert re.search(message, on_database("tenant", "create", "acme").why)
 
 
 def test_a_full_disk_is_reported_with_a_remedy(capsys: pytest.CaptureFixture[str]) -> None:

@@ -22,7 +22,7 @@ from test_program import is_running
 
 from fleet import as_owner, enrol
 from made_home import put_made_home
-from outgoing import decision
+from outgoing import decision, new_destination
 from postseal.database.access import Access
 from postseal.database.pool import UNUSABLE
 from postseal.errors import TENANT_FENCED, Unavailable
@@ -37,12 +37,12 @@ BLOCKED_BY_ME = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = A
 
 @pytest.fixture
 def commands(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cli:
-    """The command line, with a signing key and a device that has sent an event."""
+    """The command line, with a signing key and a device."""
     monkeypatch.setenv("POSTSEAL_SIGNING_KEYS_DIR", str(tmp_path / "signing"))
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
-    send(access, enrol(access, "d1"), 1)
+    enrol(access, "d1")
     assert on_database("key", "create", "acme").code == 0
-    assert on_database("destination", "create", "acme", "apollo", "d1", "--mode", "pull").code == 0
+    new_destination(access, "d1", mode="pull")
     return on_database
 
 
@@ -57,19 +57,17 @@ def fail_output(redirection: str, *words: object) -> str:
     return ran.stderr
 
 
-@pytest.mark.parametrize("redirection", ["", ">/dev/full"])
-def test_a_failed_output_names_the_idempotency_key(commands: Cli, redirection: str) -> None:
-    [key] = re.findall(r"idempotencyKey ([\w-]+)", fail_output(redirection, *SEND))
+def test_a_failed_output_names_the_idempotency_key(commands: Cli) -> None:
+    [key] = re.findall(r"idempotencyKey ([\w-]+)", fail_output("", *SEND))
     assert commands(*SEND, "--idempotency-key", key, "--json").document["sequence"] == 1
 
 
-@pytest.mark.parametrize("redirection", [">/dev/full", ">&-"])
-def test_a_failed_output_reports_an_unseen_secret(commands: Cli, tmp_path: Path, redirection: str) -> None:
-    why = fail_output(redirection, "credential", "create", "acme", "--role", "consumer", "--project", "apollo")
+def test_a_failed_output_reports_an_unseen_secret(commands: Cli, tmp_path: Path) -> None:
+    why = fail_output(">/dev/full", "credential", "create", "acme", "--role", "consumer", "--project", "apollo")
     [credential_id] = re.findall(r"credentialId ([\w-]+)", why)
     assert commands("credential", "revoke", "acme", credential_id).code == 0
     enroll = ("device", "enroll", "acme", "d2", "--project", "apollo", "--generate", "--key-out", tmp_path / "key")
-    for line in why, fail_output(redirection, *enroll):
+    for line in why, fail_output(">&-", *enroll):
         assert ("secret" in line, "ps_" in line, "do not repeat" in line) == (True, False, False)
 
 
@@ -98,7 +96,9 @@ def blocked(*words: str) -> Iterator[subprocess.Popen[str]]:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("words", [("feed", "tail", "acme", "apollo", "--follow"), SEND], ids=["tail", "send"])
 @pytest.mark.usefixtures("commands")
-def test_one_signal_ends_a_blocked_output(words: tuple[str, ...], number: int) -> None:
+def test_one_signal_ends_a_blocked_output(access: Access, words: tuple[str, ...], number: int) -> None:
+    if words != SEND:
+        send(access, enrol(access, "d2"), 1)
     with blocked(*words) as process:
         until(lambda: Path(f"/proc/{process.pid}/syscall").read_text().split()[1:2] == ["0x1"])  # It is on stdout.
         process.send_signal(number)

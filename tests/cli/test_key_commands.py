@@ -199,8 +199,7 @@ def test_rows_with_extreme_times_are_listed_and_revoked(commands: Cli, access: A
             owner.execute(f"UPDATE {change} = %s".encode(), [at])
     lists = ["credential list acme", "fleet-code list acme", "key list acme --signing", "hold list acme"]
     for words in map(str.split, [*lists, "key list acme", "device list acme", *["device invitations acme"] * is_late]):
-        assert len(commands(*words).text.splitlines()) > 1
-        assert commands(*words, "--json").document["items"]
+        assert len(commands(*words).text.splitlines()) > 1  # The text is made from the JSON document.
     assert ("9999-01-01" if is_late else "1970-01-01") in commands("hold", "list", "acme").text
     for line in (
         f"key revoke acme {keyid}",

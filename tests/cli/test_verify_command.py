@@ -23,7 +23,9 @@ def healthy(access: Access, tmp_path: Path) -> Healthy:
     return asyncio.run(populate(access, tmp_path))
 
 
-def test_verify_prints_a_summary(on_database: Cli, healthy: Healthy):
+def test_verify_prints_a_summary_and_shows_progress_on_a_terminal(
+    on_database: Cli, healthy: Healthy, monkeypatch: pytest.MonkeyPatch
+):
     assert on_database("verify").text == (
         "all invariants hold: streams 3, identities 19, payloads 32, destinations 4, deliveries 14, queue 10, "
         "settlements 4, audit events 56; signatures verified 32\n"
@@ -31,6 +33,11 @@ def test_verify_prints_a_summary(on_database: Cli, healthy: Healthy):
     document = on_database("verify", "--signatures", "none", "--json").document
     assert (document["holds"], document["counts"], document["violations"]) == (True, {}, [])
     assert (document["rows"]["identities"], document["signatures"]) == (19, 0)
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    ran = on_database("verify")
+    assert ran.out.startswith("all invariants hold: ")
+    assert "payload contents" in ran.err
 
 
 def test_verify_prints_violations_and_exits_with_1(on_database: Cli, healthy: Healthy):
@@ -67,14 +74,6 @@ def test_verify_does_not_migrate_an_embedded_database(cli: Cli, run_folder: Path
     assert cli("migrate").code == 0
     assert cli("verify").text.startswith("all invariants hold: streams 0, ")
     assert not is_running(home)
-
-
-def test_progress_bar_goes_to_stderr(on_database: Cli, healthy: Healthy, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setenv("TTY_COMPATIBLE", "1")
-    monkeypatch.setenv("TERM", "xterm")
-    ran = on_database("verify")
-    assert ran.out.startswith("all invariants hold: ")
-    assert "payload contents" in ran.err
 
 
 def test_verify_stops_on_a_signal(access: Access):

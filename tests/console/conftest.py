@@ -33,6 +33,12 @@ def tenant(site: ConsoleSite) -> Tenant:
     return Tenant(site)
 
 
+@pytest.fixture
+def bare(site: ConsoleSite) -> Tenant:
+    """A tenant for this test that has only its devices, and is much cheaper."""
+    return Tenant(site, is_bare=True)
+
+
 @pytest.fixture(scope="module")
 def tab(site: ConsoleSite) -> Iterator[tuple[Page, list[str]]]:
     """One signed-in tab, and its errors. Playwright's event loop must end before other modules run theirs."""

@@ -124,16 +124,18 @@ class Tenant:
     """A new tenant with something on every page.
 
     The device `pump` has sent sequences 1, 2 and 5 and a forgery, and `valve` is silent. The destination `orders` has
-    three dead letters and two deliveries to retry, and `ledger` has one dead letter.
+    three dead letters and two deliveries to retry, and `ledger` has one dead letter. A bare tenant has only devices.
     """
 
-    def __init__(self, site: ConsoleSite) -> None:
+    def __init__(self, site: ConsoleSite, *, is_bare: bool = False) -> None:
         self.site, self.name = site, f"t{uuid4().hex[:8]}"
         self.base = f"/{self.name}/apollo/"
         self.pump, self.valve = (enrol(site.access, name, tenant=self.name) for name in ("pump", "valve"))
         self.sql("DELETE FROM presence WHERE tenant = %s")
         self.sql("INSERT INTO presence VALUES (%s, 'pump', 'apollo', now() + interval '1 hour')")
         self.sql("INSERT INTO presence VALUES (%s, 'valve', 'apollo', now() - interval '1 day')")
+        if is_bare:
+            return
         self.sql(
             "INSERT INTO incidents (tenant, kind, project, subject, detail, is_present, fired_at)"
             " VALUES (%s, 'device_silent', 'apollo', 'device/valve', 'is silent', true, now())"

@@ -68,37 +68,37 @@ def test_a_link_works_once(site: ConsoleSite):
 
 
 @pytest.mark.parametrize("cause", ["expiry", "logout"])
-def test_links_and_sessions_end(site: ConsoleSite, tenant: Tenant, cause: str):
-    link, visitor, other = site.link(tenant.name), site.sign_in(site.link(tenant.name)), site.sign_in()
+def test_links_and_sessions_end(site: ConsoleSite, bare: Tenant, cause: str):
+    link, visitor, other = site.link(bare.name), site.sign_in(site.link(bare.name)), site.sign_in()
     if cause == "expiry":
-        tenant.sql("UPDATE console_sessions SET expires_at = now() - interval '1 minute' WHERE tenant = %s")
+        bare.sql("UPDATE console_sessions SET expires_at = now() - interval '1 minute' WHERE tenant = %s")
     else:
-        site.portal.call(end_sessions, site.service.operator("os:ada", tenant.name, None), Request())
-    assert visitor.get(tenant.base + "audit").status == 303
+        site.portal.call(end_sessions, site.service.operator("os:ada", bare.name, None), Request())
+    assert visitor.get(bare.base + "audit").status == 303
     assert visitor.post("/sign-in", secret=link).status == 401
-    assert other.get(tenant.base + "audit").status == 200
+    assert other.get(bare.base + "audit").status == 200
 
 
-def test_strangers_cannot_take_the_connections_of_a_known_session(site: ConsoleSite, tenant: Tenant):
-    visitor = site.sign_in(site.link(tenant.name))
-    assert visitor.get(tenant.base + "audit").status == 200
+def test_strangers_cannot_take_the_connections_of_a_known_session(site: ConsoleSite, bare: Tenant):
+    visitor = site.sign_in(site.link(bare.name))
+    assert visitor.get(bare.base + "audit").status == 200
     with ExitStack() as stack:
         for _ in range(POOL_SIZE // TENANT_SHARES):
             stack.enter_context(
                 site.portal.wrap_async_context_manager(site.service.admin._shares.permit(UNKNOWN_TENANT))
             )
-        assert visitor.get(tenant.base + "audit").status == 200
+        assert visitor.get(bare.base + "audit").status == 200
 
 
 @pytest.mark.parametrize("has_all_tenants", [False, True])
-def test_strangers_cannot_block_a_change(site: ConsoleSite, tenant: Tenant, has_all_tenants: bool):
-    link = site.link(None if has_all_tenants else tenant.name)
+def test_strangers_cannot_block_a_change(site: ConsoleSite, bare: Tenant, has_all_tenants: bool):
+    link = site.link(None if has_all_tenants else bare.name)
     with ExitStack() as stack:
         for _ in range(POOL_SIZE // TENANT_SHARES):
             stack.enter_context(
                 site.portal.wrap_async_context_manager(site.service.admin._shares.permit(UNKNOWN_TENANT))
             )
-        assert site.sign_in(link).post(tenant.base + RETIRE).status == 200
+        assert site.sign_in(link).post(bare.base + RETIRE).status == 200
 
 
 def test_signing_out_ends_a_copied_cookie(site: ConsoleSite):
@@ -108,26 +108,26 @@ def test_signing_out_ends_a_copied_cookie(site: ConsoleSite):
     assert visitor.get("/").headers["Location"] == "/sign-in#/"
 
 
-def test_a_session_ends_with_its_credential(site: ConsoleSite, tenant: Tenant):
-    token = issue(site.access, tenant.name, None, ["apollo"], "operator")
+def test_a_session_ends_with_its_credential(site: ConsoleSite, bare: Tenant):
+    token = issue(site.access, bare.name, None, ["apollo"], "operator")
     visitor = site.sign_in(token.reveal())
-    assert visitor.get("/").headers["Location"] == tenant.base + "now"
-    [stored] = tenant.sql("SELECT encrypted_credential FROM console_sessions WHERE tenant = %s")
+    assert visitor.get("/").headers["Location"] == bare.base + "now"
+    [stored] = bare.sql("SELECT encrypted_credential FROM console_sessions WHERE tenant = %s")
     assert token.reveal().encode() not in stored
-    tenant.run("credentials.revoke_credential", credential=str(token.credential_id))
+    bare.run("credentials.revoke_credential", credential=str(token.credential_id))
     assert visitor.get("/").headers["Location"] == "/sign-in#/"
 
 
-def test_a_change_waits_for_a_revocation_in_progress(site: ConsoleSite, tenant: Tenant):
-    token = issue(site.access, tenant.name, None, ["apollo"], "operator")
+def test_a_change_waits_for_a_revocation_in_progress(site: ConsoleSite, bare: Tenant):
+    token = issue(site.access, bare.name, None, ["apollo"], "operator")
     visitor = site.sign_in(token.reveal())
     with as_owner(site.access) as owner, ThreadPoolExecutor() as threads:
         with owner.transaction():
             owner.execute("UPDATE credentials SET revoked_at = now() WHERE credential_id = %s", [token.credential_id])
-            retiring = threads.submit(visitor.post, tenant.base + RETIRE)
+            retiring = threads.submit(visitor.post, bare.base + RETIRE)
             until(lambda: retiring.done() or waits_for_lock(site.access))
         assert retiring.result().status == 401
-    assert "device.retire" not in tenant.changes()
+    assert "device.retire" not in bare.changes()
 
 
 def test_only_operators_sign_in(site: ConsoleSite, sample: Tenant):
@@ -137,21 +137,21 @@ def test_only_operators_sign_in(site: ConsoleSite, sample: Tenant):
         assert secret not in reply.text
 
 
-def test_a_change_needs_a_post_with_our_origin_and_token(site: ConsoleSite, tenant: Tenant):
-    visitor, path = site.sign_in(), tenant.base + RETIRE
+def test_a_change_needs_a_post_with_our_origin_and_token(site: ConsoleSite, bare: Tenant):
+    visitor, path = site.sign_in(), bare.base + RETIRE
     assert visitor.get(f"{path}&csrf={visitor.csrf}").status == 200
     for origin in ("", "null", "https://evil.example", site.api_url):
         assert visitor.post(path, origin).status == 403
         assert visitor.post("/sign-in", origin, secret=site.link()).status == 403
     for csrf in ("", "é", site.sign_in().csrf):
         assert visitor.post(path, csrf=csrf).status == 403
-    assert tenant.changes() == []
+    assert bare.changes() == []
     assert visitor.post(path).status == 200
-    assert tenant.changes()[0] == "device.retire"
+    assert bare.changes()[0] == "device.retire"
 
 
-def test_concurrent_copies_of_a_form_run_once(site: ConsoleSite, tenant: Tenant):
-    visitor, path = site.sign_in(), tenant.base + "operations/credentials.create_credential"
+def test_concurrent_copies_of_a_form_run_once(site: ConsoleSite, bare: Tenant):
+    visitor, path = site.sign_in(), bare.base + "operations/credentials.create_credential"
     nonce, later = (visitor.get(path).find(r'name="nonce" value="(\w+)"')[0] for _ in range(2))
     submit = partial(visitor.post, path, role="sender", account="app")
     with ThreadPoolExecutor(4) as pool:
@@ -159,7 +159,7 @@ def test_concurrent_copies_of_a_form_run_once(site: ConsoleSite, tenant: Tenant)
     assert sorted(reply.status for reply in replies) == [200, 409, 409, 409]
     assert submit(nonce=later).status == 200
     assert "already submitted" in submit(nonce=nonce).text
-    assert tenant.changes().count("credential.create") == 2
+    assert bare.changes().count("credential.create") == 2
 
 
 def test_a_form_that_ran_no_operation_can_be_reloaded(site: ConsoleSite, tenant: Tenant):
@@ -169,11 +169,11 @@ def test_a_form_that_ran_no_operation_can_be_reloaded(site: ConsoleSite, tenant:
         assert [reply.status for reply in replies] == [status, status]
 
 
-def test_a_posted_read_is_not_recorded(site: ConsoleSite, tenant: Tenant):
-    visitor = site.sign_in(site.link(tenant.name, read_only=True))
-    path = tenant.base + "operations/destinations.list_destinations"
+def test_a_posted_read_is_not_recorded(site: ConsoleSite, bare: Tenant):
+    visitor = site.sign_in(site.link(bare.name, read_only=True))
+    path = bare.base + "operations/destinations.list_destinations"
     assert [visitor.post(path, nonce="same").status for _ in range(2)] == [200, 200]
-    assert tenant.sql("SELECT digest FROM nonces WHERE tenant = %s") == []
+    assert bare.sql("SELECT digest FROM nonces WHERE tenant = %s") == []
 
 
 def test_a_foreign_form_uses_no_permits(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
@@ -186,9 +186,9 @@ def test_a_foreign_form_uses_no_permits(site: ConsoleSite, sample: Tenant, monke
 
 
 def test_a_change_that_waits_for_its_turn_ends_with_its_session(
-    site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+    site: ConsoleSite, bare: Tenant, monkeypatch: pytest.MonkeyPatch
 ):
-    visitor, is_waiting, has_turn = site.sign_in(site.link(tenant.name)), Event(), Event()
+    visitor, is_waiting, has_turn = site.sign_in(site.link(bare.name)), Event(), Event()
 
     async def pause(_tenant: str | None) -> None:
         is_waiting.set()
@@ -196,12 +196,12 @@ def test_a_change_that_waits_for_its_turn_ends_with_its_session(
 
     monkeypatch.setattr(app, "pause_if_busy", pause)
     with ThreadPoolExecutor() as threads:
-        reply = threads.submit(visitor.post, tenant.base + RETIRE)
+        reply = threads.submit(visitor.post, bare.base + RETIRE)
         assert is_waiting.wait(WAIT_LIMIT_S)
         assert visitor.post("/sign-out").status == 303
         has_turn.set()
         assert reply.result().headers.get("Location", "").startswith("/sign-in")
-    assert tenant.changes() == []
+    assert bare.changes() == []
 
 
 def test_a_session_stays_in_its_tenant(site: ConsoleSite, sample: Tenant, tenant: Tenant):
@@ -358,61 +358,61 @@ def test_forged_cookies_are_limited_and_lock_no_session_out(site: ConsoleSite, s
         assert forger.post("/sign-in", secret="psl_forged").status == 429
 
 
-def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant):
-    visitor = site.sign_in(site.link(tenant.name, read_only=True))
-    assert visitor.post(tenant.base + RETIRE).status == 403
+def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, bare: Tenant):
+    visitor = site.sign_in(site.link(bare.name, read_only=True))
+    assert visitor.post(bare.base + RETIRE).status == 403
     assert visitor.get(sample.base + "now").status == 404
-    assert visitor.get(tenant.base + "operations/health.show_device?device=!").status == 400
+    assert visitor.get(bare.base + "operations/health.show_device?device=!").status == 400
     query = "SELECT reason FROM audit_events WHERE tenant = %s AND outcome = 'refused' AND account = 'os:ada'"
-    until(lambda: set(tenant.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
+    until(lambda: set(bare.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
     actions = {"retirement.retire_device", "GET /{tenant}/{project}/now", "health.show_device"}
-    assert set(tenant.sql(query.replace("reason", "action"))) == actions
+    assert set(bare.sql(query.replace("reason", "action"))) == actions
 
 
-def test_another_site_cannot_choose_the_action_of_an_audit_event(site: ConsoleSite, tenant: Tenant):
+def test_another_site_cannot_choose_the_action_of_an_audit_event(site: ConsoleSite, bare: Tenant):
     """Regression: the log blamed the operator for each operation that a foreign page named, without a rate limit."""
-    visitor = site.sign_in(site.link(tenant.name))
-    assert visitor.post(tenant.base + RETIRE, "https://evil.example").status == 403
+    visitor = site.sign_in(site.link(bare.name))
+    assert visitor.post(bare.base + RETIRE, "https://evil.example").status == 403
     query = "SELECT action FROM audit_events WHERE tenant = %s AND reason = 'role_forbidden'"
-    until(lambda: tenant.sql(query))
-    assert tenant.sql(query) == ["request"]
+    until(lambda: bare.sql(query))
+    assert bare.sql(query) == ["request"]
 
 
-def test_a_link_to_a_form_is_not_audited_as_its_operation(site: ConsoleSite, tenant: Tenant):
-    visitor = site.sign_in(site.link(tenant.name))
+def test_a_link_to_a_form_is_not_audited_as_its_operation(site: ConsoleSite, bare: Tenant):
+    visitor = site.sign_in(site.link(bare.name))
     assert visitor.get("/invented/apollo/" + RETIRE).status == 404
     query = "SELECT action FROM audit_events WHERE tenant = %s AND reason = 'not_found'"
-    until(lambda: tenant.sql(query))
-    assert tenant.sql(query) == ["GET /{tenant}/{project}/operations/{operation}"]
+    until(lambda: bare.sql(query))
+    assert bare.sql(query) == ["GET /{tenant}/{project}/operations/{operation}"]
 
 
 @pytest.mark.parametrize(("method", "has_tenant"), [("POST", True), ("POST", False), ("GET", True)])
-def test_invalid_chunks_are_audited(site: ConsoleSite, tenant: Tenant, method: str, has_tenant: bool):
-    cookie = site.sign_in(site.link(tenant.name if has_tenant else None)).cookie
-    head = f"{method} {tenant.base}{RETIRE} HTTP/1.1\r\nHost: localhost\r\nOrigin: http://localhost\r\n"
+def test_invalid_chunks_are_audited(site: ConsoleSite, bare: Tenant, method: str, has_tenant: bool):
+    cookie = site.sign_in(site.link(bare.name if has_tenant else None)).cookie
+    head = f"{method} {bare.base}{RETIRE} HTTP/1.1\r\nHost: localhost\r\nOrigin: http://localhost\r\n"
     head += f"Cookie: {cookie}\r\n"
     head += "Content-Type: application/x-www-form-urlencoded\r\nTransfer-Encoding: chunked\r\n\r\n"
     with socket.create_connection(("127.0.0.1", int(site.url.rpartition(":")[2])), WAIT_LIMIT_S) as client:
         client.sendall(f"{head}zz\r\n".encode())
         assert client.makefile("rb").read().startswith(b"HTTP/1.1 400 ")
     query = "SELECT (project, reason)::text FROM audit_events WHERE tenant = %s AND outcome = 'refused'"
-    until(lambda: "(apollo,request_invalid)" in tenant.sql(query))
+    until(lambda: "(apollo,request_invalid)" in bare.sql(query))
 
 
-def test_refusals_of_a_session_for_all_tenants_are_audited(site: ConsoleSite, tenant: Tenant):
+def test_refusals_of_a_session_for_all_tenants_are_audited(site: ConsoleSite, bare: Tenant):
     """A refusal belongs to a tenant only if the path names an existing project."""
     visitor = site.sign_in(site.link(read_only=True))
-    assert visitor.post(tenant.base + RETIRE).status == 403
+    assert visitor.post(bare.base + RETIRE).status == 403
     assert visitor.get("/invented/apollo/now").status == 404
     query = "SELECT (project, reason)::text FROM audit_events WHERE tenant = %s AND account = 'os:ada'"
-    until(lambda: tenant.sql(query) == ["(apollo,role_forbidden)"])
+    until(lambda: bare.sql(query) == ["(apollo,role_forbidden)"])
     with as_owner(site.access) as owner:
         query = "SELECT FROM platform_audit_events WHERE account = 'os:ada' AND detail ->> 'reason' = 'not_found'"
         until(lambda: owner.execute(query).rowcount > 0)
         assert not owner.execute("SELECT FROM audit_events WHERE tenant IN ('', 'invented')").rowcount
     path = "/-/-/operations/audit.list_events?outcome=refused"
     assert "GET /{tenant}/{project}/now" in visitor.get(path).text
-    assert "GET /{tenant}" not in site.sign_in(site.link(tenant.name)).get(path).text
+    assert "GET /{tenant}" not in site.sign_in(site.link(bare.name)).get(path).text
 
 
 @pytest.mark.parametrize("has_tenant", [True, False])
@@ -522,12 +522,12 @@ def test_escapes_are_decoded_once_and_broken_ones_are_refused(site: ConsoleSite,
     assert {visitor.get(path + broken).status for broken in ("%", "%4", "%%41", "&" * 64)} == {400}
 
 
-def test_sign_ins_are_limited_and_refusals_audited(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+def test_sign_ins_are_limited_and_refusals_audited(site: ConsoleSite, bare: Tenant, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(site.service.authenticator, "calls", RateLimiter(Rate(1, 600), lambda: 0))
-    secret = issue(site.access, tenant.name, None, ["apollo"], "consumer").reveal()
+    secret = issue(site.access, bare.name, None, ["apollo"], "consumer").reveal()
     assert [Visitor(site.url).post("/sign-in", secret=secret).status for _ in range(2)] == [403, 429]
     query = "SELECT reason FROM audit_events WHERE tenant = %s AND action = 'request'"
-    until(lambda: set(tenant.sql(query)) == {"role_forbidden", "sync_rate_limited"})
+    until(lambda: set(bare.sql(query)) == {"role_forbidden", "sync_rate_limited"})
 
 
 def test_a_form_too_large_for_its_operation_is_not_parsed(site: ConsoleSite, sample: Tenant):

@@ -64,10 +64,10 @@ def test_a_client_is_told_that_it_has_the_url_of_the_console(site: ConsoleSite):
         commands.send("pump", "test.note")
 
 
-def test_an_enrolled_device_is_told_that_it_has_reached_the_console(site: ConsoleSite, tenant: Tenant, tmp_path: Path):
+def test_an_enrolled_device_is_told_that_it_has_reached_the_console(site: ConsoleSite, bare: Tenant, tmp_path: Path):
     """A proxy may be misconfigured for a while, so the device must keep its events and continue afterwards."""
-    code = tenant.run("devices.invite_device", device="fan", projects=["apollo"]).code
-    enrol(Home(tmp_path), url=site.api_url, tenant=tenant.name, device="fan", code=code)
+    code = bare.run("devices.invite_device", device="fan", projects=["apollo"]).code
+    enrol(Home(tmp_path), url=site.api_url, tenant=bare.name, device="fan", code=code)
     with Device(tmp_path) as device:
         device.outbox.add([make_heartbeat("apollo")])
         device._store.write("UPDATE device SET url = ?", site.url)
@@ -110,9 +110,9 @@ def test_an_untrusted_command_has_one_remedy(site: ConsoleSite, tenant: Tenant, 
     assert "Then redrive" not in notice
 
 
-def test_a_form_never_reads_a_file(site: ConsoleSite, tenant: Tenant, tmp_path: Path):
+def test_a_form_never_reads_a_file(site: ConsoleSite, bare: Tenant, tmp_path: Path):
     """On the command line, this field is the name of a file."""
-    visitor, path, file = site.sign_in(), tenant.base + "operations/kinds.put_kind", tmp_path / "note.json"
+    visitor, path, file = site.sign_in(), bare.base + "operations/kinds.put_kind", tmp_path / "note.json"
     file.write_text(json.dumps(NOTE))
     assert visitor.post(path, schema=str(file)).status == 400
     assert visitor.post(path, schema=file.read_text()).status == 200
@@ -191,11 +191,11 @@ def test_an_interrupted_bulk_change_says_that_it_is_partly_done(
     assert tenant.changes().count("dead-letter.dismiss") == 2
 
 
-def test_a_page_of_a_fenced_tenant_points_to_its_state(site: ConsoleSite, tenant: Tenant):
+def test_a_page_of_a_fenced_tenant_points_to_its_state(site: ConsoleSite, bare: Tenant):
     visitor = site.sign_in()
-    tenant.sql("INSERT INTO fences VALUES (%s, 'leaving', gen_random_uuid(), 2)")
-    reply = visitor.get(tenant.base + "now")
-    tenant.sql("DELETE FROM fences WHERE tenant = %s")
+    bare.sql("INSERT INTO fences VALUES (%s, 'leaving', gen_random_uuid(), 2)")
+    reply = visitor.get(bare.base + "now")
+    bare.sql("DELETE FROM fences WHERE tenant = %s")
     assert (reply.status, "postseal tenant list" in reply.text, "filters" in reply.text) == (503, True, False)
 
 
@@ -231,10 +231,10 @@ def test_deliveries_are_filtered_and_paged(
     assert found.headers["Location"] == f"{sample.base}deliveries/{sample.deliveries[0]}"
 
 
-def test_an_intent_says_why_it_waits(site: ConsoleSite, tenant: Tenant):
-    insert_intent(site.access, tenant=tenant.name)
+def test_an_intent_says_why_it_waits(site: ConsoleSite, bare: Tenant):
+    insert_intent(site.access, tenant=bare.name)
     visitor = site.sign_in()
-    [path] = visitor.get(tenant.base + "deliveries?state=unsigned").find(r'href="([^"]+/deliveries/[^"]+)"')
+    [path] = visitor.get(bare.base + "deliveries?state=unsigned").find(r'href="([^"]+/deliveries/[^"]+)"')
     assert "Waiting for a worker to sign it." in visitor.get(path).text
 
 
@@ -309,21 +309,21 @@ def test_large_data_takes_no_python_calls_for_each_value(site: ConsoleSite, tena
         assert ("1e-7,1e-7" in reply.text) == ("operations" not in page), page
 
 
-def test_a_form_shows_a_bounded_number_of_values(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
-    tenant.sql("UPDATE credentials SET projects = array_fill('apollo'::text, '{25}') WHERE tenant = %s")
+def test_a_form_shows_a_bounded_number_of_values(site: ConsoleSite, bare: Tenant, monkeypatch: pytest.MonkeyPatch):
+    bare.sql("UPDATE credentials SET projects = array_fill('apollo'::text, '{25}') WHERE tenant = %s")
     monkeypatch.setattr(forms, "DEFAULT_LIMIT", 1)
-    reply = site.sign_in().get(tenant.base + "operations/credentials.list_credentials?limit=1000")
+    reply = site.sign_in().get(bare.base + "operations/credentials.list_credentials?limit=1000")
     assert reply.find(r"and (\d+) more") == ["5"]
 
 
-def test_a_device_does_not_pass_as_the_person_whose_account_it_has(site: ConsoleSite, tenant: Tenant):
-    tenant.sql(
+def test_a_device_does_not_pass_as_the_person_whose_account_it_has(site: ConsoleSite, bare: Tenant):
+    bare.sql(
         "INSERT INTO audit_events (tenant, account, device, action, outcome, correlation_id)"
         " VALUES (%s, 'mallory', 'pump', 'device.enrol', 'done', gen_random_uuid())"
     )
     visitor = site.sign_in()
     for page, shown in (("audit", ">device pump<"), ("devices/pump", "by the device")):
-        text = visitor.get(tenant.base + page).text
+        text = visitor.get(bare.base + page).text
         assert (shown in text, "mallory" in text) == (True, False)
 
 
@@ -439,15 +439,15 @@ def test_a_refused_broadcast_keeps_its_form_and_input(site: ConsoleSite, tenant:
     assert (reply.status, "not a known kind" in reply.text, "typed by hand" in reply.text) == (422, True, True)
 
 
-def test_a_new_key_keeps_the_devices_other_projects(site: ConsoleSite, tenant: Tenant):
+def test_a_new_key_keeps_the_devices_other_projects(site: ConsoleSite, bare: Tenant):
     """A device leaves every project that its invitation does not name."""
     for project in ("gemini", "mercury"):
-        tenant.run("tenants.create_project", name=project)
-        tenant.sql("INSERT INTO streams (tenant, producer, project) VALUES (%s, 'pump', %s)", project)
-    tenant.sql("UPDATE devices SET left_projects = '{mercury}' WHERE tenant = %s")
+        bare.run("tenants.create_project", name=project)
+        bare.sql("INSERT INTO streams (tenant, producer, project) VALUES (%s, 'pump', %s)", project)
+    bare.sql("UPDATE devices SET left_projects = '{mercury}' WHERE tenant = %s")
     visitor = site.sign_in()
     for project, expected in (("apollo", "apollo, gemini"), ("mercury", "apollo, gemini, mercury")):
-        [form] = visitor.get(f"/{tenant.name}/{project}/devices/pump").find(r'href="([^"]+invite_device[^"]+)"')
+        [form] = visitor.get(f"/{bare.name}/{project}/devices/pump").find(r'href="([^"]+invite_device[^"]+)"')
         assert visitor.get(form).find(r'name="projects"[^>]* value="([^"]*)"') == [expected]
 
 
@@ -475,17 +475,17 @@ def test_a_key_folder_that_cannot_be_written_is_named(site: ConsoleSite, tenant:
     assert (reply.status, str(folder) in reply.text, "signing_keys_dir" in reply.text) == (409, True, True)
 
 
-def test_a_device_shows_its_newest_keys(site: ConsoleSite, tenant: Tenant):
+def test_a_device_shows_its_newest_keys(site: ConsoleSite, bare: Tenant):
     """The page showed the oldest 100 keys, which left out the active key."""
-    tenant.sql(
+    bare.sql(
         "INSERT INTO keys (tenant, keyid, device, public_key, state, registered_at)"
         " SELECT %s, lpad(n::text, 42, '0') || 'A', 'pump', sha256(n::text::bytea), 'revoked', 'epoch'"
         " FROM generate_series(1, 100) AS n"
     )
-    page = site.sign_in().get(tenant.base + "devices/pump")
+    page = site.sign_in().get(bare.base + "devices/pump")
     keyids = page.find(r'<code class="wrap">([\w-]{43})<')
-    assert (keyids[0], len(keyids)) == (tenant.pump.keyid, visit.PAGE_ROWS)
-    assert page.find(r'href="([^"]+)">View all') == [tenant.base + "audit/keys?device=pump"]
+    assert (keyids[0], len(keyids)) == (bare.pump.keyid, visit.PAGE_ROWS)
+    assert page.find(r'href="([^"]+)">View all') == [bare.base + "audit/keys?device=pump"]
 
 
 def test_each_project_with_rejected_events_has_its_own_retry_all(site: ConsoleSite, tenant: Tenant):
@@ -500,31 +500,31 @@ def test_each_project_with_rejected_events_has_its_own_retry_all(site: ConsoleSi
     assert page.find(r'\?project=(\w+)&amp;device=pump" data-dialog>Retry all in \1<') == ["apollo", "gemini"]
 
 
-def test_the_device_pages_show_a_reported_fault_and_lost_events(site: ConsoleSite, tenant: Tenant):
-    tenant.sql("UPDATE presence SET blocked = 'disk_read_only', lost_events = 1234 WHERE tenant = %s")
+def test_the_device_pages_show_a_reported_fault_and_lost_events(site: ConsoleSite, bare: Tenant):
+    bare.sql("UPDATE presence SET blocked = 'disk_read_only', lost_events = 1234 WHERE tenant = %s")
     browser = site.sign_in()
-    assert browser.get(tenant.base + "devices").find("disk_read_only")
-    page = browser.get(tenant.base + "devices/pump")
+    assert browser.get(bare.base + "devices").find("disk_read_only")
+    page = browser.get(bare.base + "devices/pump")
     assert page.find("disk_read_only")
     assert page.find("up to 1,234 events")
-    tenant.sql("UPDATE presence SET lost_events = 2147483647 WHERE tenant = %s")
-    assert browser.get(tenant.base + "devices/pump").find("an unknown number of events")
+    bare.sql("UPDATE presence SET lost_events = 2147483647 WHERE tenant = %s")
+    assert browser.get(bare.base + "devices/pump").find("an unknown number of events")
 
 
-def test_the_device_page_asks_for_an_invitation_only_if_the_device_is_locked_out(site: ConsoleSite, tenant: Tenant):
+def test_the_device_page_asks_for_an_invitation_only_if_the_device_is_locked_out(site: ConsoleSite, bare: Tenant):
     browser = site.sign_in()
-    tenant.sql("UPDATE credentials SET expires_at = now() WHERE tenant = %s AND device IS NOT NULL")
-    page = browser.get(tenant.base + "devices/pump")
+    bare.sql("UPDATE credentials SET expires_at = now() WHERE tenant = %s AND device IS NOT NULL")
+    page = browser.get(bare.base + "devices/pump")
     assert (bool(page.find("recovers by itself")), bool(page.find("Invite it again"))) == (True, False)
-    tenant.sql("UPDATE keys SET state = 'revoked' WHERE tenant = %s")
-    assert browser.get(tenant.base + "devices/pump").find("Invite it again")
+    bare.sql("UPDATE keys SET state = 'revoked' WHERE tenant = %s")
+    assert browser.get(bare.base + "devices/pump").find("Invite it again")
 
 
-def test_a_used_up_fleet_code_can_be_revoked(site: ConsoleSite, tenant: Tenant):
+def test_a_used_up_fleet_code_can_be_revoked(site: ConsoleSite, bare: Tenant):
     """Its devices can still repeat their enrolment."""
-    tenant.run("fleet_codes.create_fleet_code", fleet="fans", projects=["apollo"], max_devices=1, expires_in_s=3600)
-    tenant.sql("UPDATE fleet_codes SET enrolled = 1 WHERE tenant = %s")
-    assert site.sign_in().get(tenant.base + "enrolment").find(r"revoke_fleet_code\?fleet=(\w+)") == ["fans"]
+    bare.run("fleet_codes.create_fleet_code", fleet="fans", projects=["apollo"], max_devices=1, expires_in_s=3600)
+    bare.sql("UPDATE fleet_codes SET enrolled = 1 WHERE tenant = %s")
+    assert site.sign_in().get(bare.base + "enrolment").find(r"revoke_fleet_code\?fleet=(\w+)") == ["fans"]
 
 
 def test_a_webhook_that_waits_for_retry_after_is_shown_as_paused(site: ConsoleSite, tenant: Tenant):
@@ -540,16 +540,16 @@ def test_a_webhook_that_waits_for_retry_after_is_shown_as_paused(site: ConsoleSi
     assert page.find(r'data-label="Next attempt">\s*<time')
 
 
-@pytest.mark.parametrize("recent", [None, "claimed_at", "leased_until", "retry_at"])
-def test_a_webhook_without_a_worker_is_overdue(site: ConsoleSite, tenant: Tenant, recent: str | None):
+def test_a_webhook_without_a_worker_is_overdue(site: ConsoleSite, tenant: Tenant):
     tenant.sql("DELETE FROM queue WHERE tenant = %s")
     tenant.sql("UPDATE feed_ranges SET appended_at = now() - interval '3 days' WHERE tenant = %s")
-    if recent:
-        tenant.sql(f"UPDATE webhooks SET {recent} = now() + '1 h' WHERE tenant = %s")  # noqa: S608 - the test's value
     new_destination(site.access, tenant=tenant.name, project="zeus")
     visitor = site.sign_in()
-    assert bool(visitor.get(tenant.base + "now").find("Webhooks are .* overdue")) == (recent is None)
     assert "All is well" in visitor.get(f"/{tenant.name}/zeus/now").text
+    for column in ("claimed_at", "leased_until", "retry_at"):
+        for value, is_overdue in (("now() + '1 h'", False), ("DEFAULT", True)):
+            tenant.sql(f"UPDATE webhooks SET {column} = {value} WHERE tenant = %s")  # noqa: S608 - the test's values
+            assert bool(visitor.get(tenant.base + "now").find("Webhooks are .* overdue")) == is_overdue, column
 
 
 def test_another_projects_backlog_does_not_hide_pending_deliveries(

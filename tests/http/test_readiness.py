@@ -59,15 +59,27 @@ def fault(site: Site) -> str:
     return site.ask(get("/readyz")).document.get("detail", "")
 
 
-@pytest.mark.parametrize("table", ["queue", "platform_audit_events"])
-def test_write_locked_table_fails_readiness(site: Site, table: str) -> None:
-    """CREATE INDEX takes this lock. The locks that requests take do not count. The second table has column grants."""
-    with as_owner(site.access) as owner, owner.transaction():
-        owner.execute(f"LOCK {table}, intents IN ROW EXCLUSIVE MODE".encode())
-        assert not fault(site)
-        owner.execute(f"LOCK {table} IN SHARE MODE".encode())
-        assert "locked" in fault(site)
-    assert not fault(site)
+def test_a_lock_that_blocks_requests_fails_readiness_until_it_ends(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    impatient = status.LOCK_TABLES.replace("1..20", "1..1").replace("BEGIN", "BEGIN SET LOCAL lock_timeout = 100;", 1)
+    with as_owner(site.access) as owner:
+        with owner.transaction():
+            owner.execute("LOCK queue, platform_audit_events, intents IN ROW EXCLUSIVE MODE")  # as requests do
+            assert not fault(site)
+        for lock in (
+            "LOCK queue IN SHARE MODE",  # CREATE INDEX takes this lock.
+            "LOCK platform_audit_events IN SHARE MODE",  # This table has column grants.
+            "LOCK fences",  # Requests only read this table.
+            "ALTER INDEX audit_events_pkey SET TABLESPACE pg_default",
+            "ALTER SEQUENCE stream_ids CACHE 1",
+        ):
+            with capture_logs() as logged:
+                with owner.transaction(), monkeypatch.context() as patched:
+                    if "queue" not in lock:  # The first case shows that the real timeout ends the wait.
+                        patched.setattr(status, "LOCK_TABLES", impatient)
+                    owner.execute(lock)
+                    assert "locked" in fault(site), lock
+                assert not fault(site), lock
+            assert [line["event"] for line in logged if "ready" in line["event"]] == ["not_ready", "ready_again"]
 
 
 @pytest.mark.anyio
@@ -108,28 +120,30 @@ async def test_a_full_data_volume_fails_readiness_until_it_has_space(monkeypatch
         server.stop()
 
 
-@pytest.mark.parametrize(
-    ("condition", "is_ready"),
-    [("true", False), ("current_user = 'postseal_delivery'", False), ("NEW.tenant = 'acme'", True), ("false", True)],
-)
 def test_a_trigger_that_refuses_audit_events_fails_readiness_until_it_is_dropped(
-    site: Site, monkeypatch: pytest.MonkeyPatch, condition: str, is_ready: bool
+    site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only failed requests revealed the trigger, and the process was ready again when their failures expired."""
     enrol(site.access, tenant="globex")
-    with as_owner(site.access) as owner:
-        owner.execute(
-            "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;"
-            f"CREATE TRIGGER copy AFTER INSERT ON audit_events FOR EACH ROW WHEN ({condition})"
-            " EXECUTE FUNCTION refuse()".encode()
-        )
-        with monkeypatch.context() as patched:
-            patched.setattr(status, "SPACE_EVERY_S", 0.0)
-            assert (not fault(site)) == is_ready
-        assert ("audit log refuses" not in fault(site)) == is_ready
-        owner.execute("DROP FUNCTION refuse CASCADE")
-        assert not fault(site)
-        assert not owner.execute("SELECT FROM audit_events WHERE action = 'readiness.probe'").rowcount
+    for condition, is_ready in (
+        ("true", False),
+        ("current_user = 'postseal_delivery'", False),
+        ("NEW.tenant = 'acme'", True),
+        ("false", True),
+    ):
+        with as_owner(site.access) as owner:
+            owner.execute(
+                "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;"
+                f"CREATE TRIGGER copy AFTER INSERT ON audit_events FOR EACH ROW WHEN ({condition})"
+                " EXECUTE FUNCTION refuse()".encode()
+            )
+            with monkeypatch.context() as patched:
+                patched.setattr(status, "SPACE_EVERY_S", 0.0)
+                assert (not fault(site)) == is_ready, condition
+            assert ("audit log refuses" not in fault(site)) == is_ready
+            owner.execute("DROP FUNCTION refuse CASCADE")
+            assert not fault(site)
+            assert not owner.execute("SELECT FROM audit_events WHERE action = 'readiness.probe'").rowcount
 
 
 def test_an_exhausted_audit_sequence_fails_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,40 +180,40 @@ def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -
         assert not fault(site)
 
 
-@pytest.mark.parametrize(
-    ("change", "undo", "advice"),
-    [
-        ("ALTER TABLE queue SET UNLOGGED", "ALTER TABLE queue SET LOGGED", "`ALTER TABLE postseal.queue SET LOGGED`"),
-        (
-            "ALTER TABLE identities DROP CONSTRAINT identities_tenant_stream_event_id_key",
-            "CREATE UNIQUE INDEX CONCURRENTLY equivalent ON identities (tenant, event_id, stream) INCLUDE (sequence)",
-            "`ALTER TABLE postseal.identities ADD UNIQUE (tenant, stream, event_id)`",
-        ),
-        (
-            "RESET ROLE; UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'identities_pkey'::regclass",
-            "REINDEX TABLE identities",
-            "`REINDEX TABLE postseal.identities`",
-        ),
-        ("ALTER SCHEMA postseal RENAME TO gone", "ALTER SCHEMA gone RENAME TO postseal", "then restore a backup"),
-        (
-            "ALTER SCHEMA postseal OWNER TO postgres",
-            "ALTER SCHEMA postseal OWNER TO postseal_owner",
-            "must belong to the role <role_prefix>_owner",
-        ),
-        (
-            "REVOKE USAGE ON SCHEMA postseal FROM postseal_ingest",
-            "GRANT USAGE ON SCHEMA postseal TO postseal_ingest",
-            "Run `postseal migrate` if the object is in the schema postseal",
-        ),
-    ],
-)
-def test_a_changed_schema_fails_readiness_with_advice(site: Site, change: str, undo: str, advice: str) -> None:
-    with as_owner(site.access) as owner:
-        owner.execute(change.encode())
-        found = fault(site)
-        owner.execute(undo.encode())
-    assert advice in found
-    assert not fault(site)
+SCHEMA_CHANGES = [
+    ("ALTER TABLE queue SET UNLOGGED", "ALTER TABLE queue SET LOGGED", "`ALTER TABLE postseal.queue SET LOGGED`"),
+    (
+        "ALTER TABLE identities DROP CONSTRAINT identities_tenant_stream_event_id_key",
+        "CREATE UNIQUE INDEX CONCURRENTLY equivalent ON identities (tenant, event_id, stream) INCLUDE (sequence)",
+        "`ALTER TABLE postseal.identities ADD UNIQUE (tenant, stream, event_id)`",
+    ),
+    (
+        "RESET ROLE; UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'identities_pkey'::regclass",
+        "REINDEX TABLE identities",
+        "`REINDEX TABLE postseal.identities`",
+    ),
+    ("ALTER SCHEMA postseal RENAME TO gone", "ALTER SCHEMA gone RENAME TO postseal", "then restore a backup"),
+    (
+        "ALTER SCHEMA postseal OWNER TO postgres",
+        "ALTER SCHEMA postseal OWNER TO postseal_owner",
+        "must belong to the role <role_prefix>_owner",
+    ),
+    (
+        "REVOKE USAGE ON SCHEMA postseal FROM postseal_ingest",
+        "GRANT USAGE ON SCHEMA postseal TO postseal_ingest",
+        "Run `postseal migrate` if the object is in the schema postseal",
+    ),
+]
+
+
+def test_a_changed_schema_fails_readiness_with_advice(site: Site) -> None:
+    for change, undo, advice in SCHEMA_CHANGES:
+        with as_owner(site.access) as owner:
+            owner.execute(change.encode())
+            found = fault(site)
+            owner.execute(undo.encode())
+        assert advice in found
+        assert not fault(site)
 
 
 def test_a_rebuilt_partial_index_counts_by_its_definition(site: Site) -> None:
@@ -228,36 +242,36 @@ def test_a_missing_file_fails_readiness_before_a_request_does(site: Site, relati
     assert fault(site)
 
 
-@pytest.mark.parametrize("table", ["credentials", "payloads", "schema_migrations"])
-def test_row_level_security_fails_requests_and_readiness(site: Site, table: str) -> None:
+def test_row_level_security_fails_requests_and_readiness(site: Site) -> None:
     """A valid credential got 401, a stored event was reported as expired, and the probe skipped the grants."""
-    consumer = issue(site.access, "acme", None, ["apollo"], "consumer").reveal()
-    read = get("/v1/projects/apollo/events", consumer)
     site.ask(post(site.device.token.reveal(), site.device.envelope(1)))
-    with as_owner(site.access) as owner, capture_logs() as logged:
-        owner.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY".encode())
-        assert site.ask(read).status == (200 if table == "schema_migrations" else 503)
-        assert "row-level security: PostgreSQL's log names the object" in fault(site)
-        restore_grants(owner, site.access.prefix)
-        assert not fault(site)
-    assert [item["type"] for item in site.ask(read).document["items"]] == ["event"]
-    assert "unexpected error" not in str(logged)
+    for table in ("credentials", "payloads", "schema_migrations"):
+        consumer = issue(site.access, "acme", None, ["apollo"], "consumer").reveal()
+        read = get("/v1/projects/apollo/events", consumer)
+        with as_owner(site.access) as owner, capture_logs() as logged:
+            owner.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY".encode())
+            assert site.ask(read).status == (200 if table == "schema_migrations" else 503)
+            assert "row-level security: PostgreSQL's log names the object" in fault(site)
+            restore_grants(owner, site.access.prefix)
+            assert not fault(site)
+        assert [item["type"] for item in site.ask(read).document["items"]] == ["event"]
+        assert "unexpected error" not in str(logged)
 
 
-@pytest.mark.parametrize("sqlstate", ["XX001", "XX002"])
-def test_damaged_data_is_logged_with_advice_and_keeps_the_process_ready(site: Site, sqlstate: str) -> None:
+def test_damaged_data_is_logged_with_advice_and_keeps_the_process_ready(site: Site) -> None:
     """One tenant's concurrent reads of a damaged payload took the process offline for all tenants."""
     consumer = issue(site.access, "acme", None, ["apollo"], "consumer").reveal()
-    with as_owner(site.access) as owner, capture_logs() as logged:
-        owner.execute(
-            "CREATE OR REPLACE FUNCTION require_active(wanted_tenant text) RETURNS boolean LANGUAGE plpgsql"
-            f" AS $$ BEGIN RAISE SQLSTATE '{sqlstate}'; END $$".encode()
-        )
-        for _ in range(pool.FAILURES_IN_A_ROW):
-            assert site.ask(get("/v1/projects/apollo/events", consumer)).status == 503
-        assert not fault(site)
-    assert any("is damaged" in str(line["advice"]) for line in logged if line["event"] == "database_failed")
-    assert "unexpected error" not in str(logged)
+    for sqlstate in ("XX001", "XX002"):
+        with as_owner(site.access) as owner, capture_logs() as logged:
+            owner.execute(
+                "CREATE OR REPLACE FUNCTION require_active(wanted_tenant text) RETURNS boolean LANGUAGE plpgsql"
+                f" AS $$ BEGIN RAISE SQLSTATE '{sqlstate}'; END $$".encode()
+            )
+            for _ in range(pool.FAILURES_IN_A_ROW):
+                assert site.ask(get("/v1/projects/apollo/events", consumer)).status == 503
+            assert not fault(site)
+        assert any("is damaged" in str(line["advice"]) for line in logged if line["event"] == "database_failed")
+        assert "unexpected error" not in str(logged)
 
 
 def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> None:
@@ -534,19 +548,6 @@ async def test_a_restart_shows_no_tenant_a_commit_that_the_standby_lacks(monkeyp
             assert await database.transact(read, tenant="acme") == 1
 
 
-@pytest.mark.parametrize(
-    "statement", ["ALTER INDEX audit_events_pkey SET TABLESPACE pg_default", "ALTER SEQUENCE stream_ids CACHE 1"]
-)
-def test_a_locked_index_or_sequence_fails_readiness(
-    site: Site, monkeypatch: pytest.MonkeyPatch, statement: LiteralString
-) -> None:
-    monkeypatch.setattr(status, "LOCK_TABLES", status.LOCK_TABLES.replace("pg_sleep(0.1)", "pg_sleep(0)"))
-    with as_owner(site.access) as owner, owner.transaction():
-        owner.execute(statement)
-        assert "locked" in fault(site)
-    assert not fault(site)
-
-
 @pytest.mark.anyio
 async def test_an_exhausted_sequence_fails_readiness(access: Access) -> None:
     with as_owner(access) as owner:
@@ -618,12 +619,6 @@ async def test_a_pool_counts_an_error_unless_one_tenant_may_be_the_cause(
             assert bool(database.failing()) == (tenants_needed is not None and count >= tenants_needed)
         monkeypatch.setattr(pool, "FAILING_FOR_S", 0.0)
         assert not database.failing()
-
-
-def test_a_locked_table_that_requests_only_read_fails_readiness(site: Site) -> None:
-    with as_owner(site.access) as owner, owner.transaction():
-        owner.execute("LOCK fences")
-        assert "locked" in fault(site)
 
 
 @pytest.mark.anyio
@@ -707,15 +702,6 @@ async def test_new_passwords_keep_a_process_ready_while_its_sessions_work(
         await service.readiness.require()
         replace(empty, passfile=tmp_path / "new.pgpass").migrate(new_passwords=True)
         await service.readiness.require()
-
-
-def test_the_recovery_is_logged(site: Site) -> None:
-    with capture_logs() as logged:
-        with as_owner(site.access) as owner, owner.transaction():
-            owner.execute("LOCK queue")
-            assert fault(site)
-        assert not fault(site)
-    assert [line["event"] for line in logged if "ready" in line["event"]] == ["not_ready", "ready_again"]
 
 
 @pytest.mark.anyio

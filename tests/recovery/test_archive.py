@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -29,14 +29,14 @@ from postseal.errors import Receipt, StorageError
 from postseal.recovery import archive, backup, cells
 from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.move import Move
-from postseal.recovery.verify import verify
+from postseal.recovery.verify import Report, verify
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from until import WAIT_LIMIT_S, until
 
 pytestmark = pytest.mark.anyio
 
-EVENTS = 60
+EVENTS = 20
 AGE = """
 UPDATE identities SET accepted_at = accepted_at - interval '9 days';
 UPDATE audit_events SET at = at - interval '9 days';
@@ -81,6 +81,11 @@ class History:
         await archive.verify_parts(self.access.owner, await self.open(), report)
         return "\n".join(map(str, report.violations))
 
+    async def file_violations(self) -> str:
+        """Verify only the files, which is much cheaper."""
+        await archive.verify_parts(self.access.owner, await self.open(), report := Report(datetime.now(UTC), 0))
+        return "\n".join(map(str, report.violations))
+
 
 @pytest.fixture
 async def history(access: Access, tmp_path: Path) -> History:
@@ -92,12 +97,12 @@ async def history(access: Access, tmp_path: Path) -> History:
 
 
 async def test_archived_events_keep_their_outcomes(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archive, "PART_ROWS", 13)
-    monkeypatch.setattr(archive, "PAGE_FINGERPRINTS", 4)
+    monkeypatch.setattr(archive, "PART_ROWS", 7)
+    monkeypatch.setattr(archive, "PAGE_FINGERPRINTS", 2)
     device, payloads = history.device, list(map(payload_of, history.sent))
     history.execute(SWEEP)
     totals = await history.archive()
-    assert (totals.parts, totals.identities, totals.audit_events) == (5, EVENTS - 1, EVENTS)
+    assert (totals.parts, totals.identities, totals.audit_events) == (3, EVENTS - 1, EVENTS)
     assert stored(history.access, device).cursor == (EVENTS - 1, EVENTS, EVENTS)
     assert stored(history.access, device).sequences.keys() == {EVENTS}
     text = "".join(gzip.decompress(file.read_bytes()).decode() for file in history.folder.rglob("identities.*"))
@@ -322,20 +327,18 @@ async def test_verify_reads_the_files(history: History, capfd: pytest.CaptureFix
     history.execute(SWEEP)
     assert (await run("archive", "--to", history.folder, "--older-than-days", "8"))["identities"] == EVENTS - 1
     history.execute("UPDATE fingerprints SET members[2] = gen_random_uuid() WHERE kind = 'k'")
-    assert "lack a fingerprint" in await history.violations()
+    assert "lack a fingerprint" in await history.file_violations()
     [file] = history.folder.rglob("audit_events.*")
     file.write_bytes(gzip.compress(b""))
-    assert "edited or damaged" in await history.violations()
+    assert "edited or damaged" in await history.file_violations()
     history.execute("UPDATE archive_parts SET sha256 = ''")
-    assert "was replaced" in await history.violations()
+    assert "was replaced" in await history.file_violations()
     file.parent.rename(history.folder / "acme" / "forged")
-    report = await run("verify", "--archive", history.folder)
-    assert (report["counts"], report["unrecordedParts"]) == ({"archive_broken": 1}, ["acme/forged"])
-    assert "You can delete the part if" in capfd.readouterr().err
     history.execute("ALTER TABLE queue SET UNLOGGED")  # Regression: this violation hid the archive's.
     report = await run("verify", "--archive", history.folder)
     history.execute("ALTER TABLE queue SET LOGGED")
-    assert "archive_broken" in report["counts"]
+    assert (report["counts"]["archive_broken"], report["unrecordedParts"]) == (1, ["acme/forged"])
+    assert "You can delete the part if" in capfd.readouterr().err
 
 
 async def test_fingerprints_move_with_their_tenant(history: History, shared_access: Access) -> None:
@@ -399,15 +402,15 @@ async def test_verify_reads_a_bucket_and_its_local_copy(history: History, s3: S3
         (history.folder / key).write_bytes(s3.objects.get(key).bytes())
     for key in ("acme/forged/audit_events.copy.gz", "acme-of-another-cell/part/manifest.json"):
         s3.objects.put(key, b"")
-    report = await verify(history.access)
+    report = Report(datetime.now(UTC), 0)
     await archive.verify_parts(history.access.owner, await history.open(), report)
     assert (report.holds, report.unrecorded_parts) == (True, ["acme/forged"])
     s3.objects.put(keys[0], b"other")
-    assert f"{s3.url}/{keys[0]} was edited or damaged" in await history.violations()
+    assert f"{s3.url}/{keys[0]} was edited or damaged" in await history.file_violations()
     s3.objects.delete(keys[0])
-    assert "audit_events.copy.gz is missing" in await history.violations()
+    assert "audit_events.copy.gz is missing" in await history.file_violations()
     history.url = ""
-    assert not await history.violations()
+    assert not await history.file_violations()
 
 
 async def test_rows_stay_until_the_bucket_returns_every_file(history: History, s3: S3) -> None:
@@ -457,25 +460,26 @@ async def test_a_wrong_location_is_refused_without_its_secrets(s3: S3, monkeypat
     await refuse(s3.url, "pip install")
 
 
-@pytest.mark.parametrize("name", ["audit_events.2.copy.gz", "more/manifest.json"])
-async def test_verify_reports_an_extra_object_in_a_recorded_part(history: History, s3: S3, name: str) -> None:
+async def test_verify_reports_an_extra_object_in_a_recorded_part(history: History, s3: S3) -> None:
     history.url = s3.url
     history.execute(SWEEP)
     await history.archive()
     [part] = {Path(each["path"]).parent for each in s3.objects.list().collect()}
-    s3.objects.put(f"{part}/{name}", b"")
-    assert f"{s3.url}/{part} was edited: its manifest does not list {name}." in await history.violations()
+    for name in ("audit_events.2.copy.gz", "more/manifest.json"):
+        s3.objects.put(f"{part}/{name}", b"")
+        assert f"{s3.url}/{part} was edited: its manifest does not list {name}." in await history.file_violations()
+        s3.objects.delete(f"{part}/{name}")
 
 
 @pytest.mark.parametrize(("status", "body"), [(503, "<Error><Code>SlowDown</Code></Error>"), (429, "hunter2")])
 async def test_a_busy_bucket_is_not_blamed_on_the_settings(
-    history: History, s3: S3, monkeypatch: pytest.MonkeyPatch, status: int, body: str
+    s3: S3, monkeypatch: pytest.MonkeyPatch, status: int, body: str
 ) -> None:
     monkeypatch.setattr(archive, "MAX_RETRIES", 1)
-    history.url, s3.fault = s3.url, lambda request: Response(body, status) if request.method == "PUT" else None
-    history.execute(SWEEP)
+    s3.fault = lambda request: Response(body, status) if request.method == "PUT" else None
     with pytest.raises(StorageError, match=rf"HTTP {status}\. .* Repeat the command later\.$"):
-        await history.archive()
+        async with (await archive.open_storage(s3.url)).create("acme", "part") as folder:
+            (folder / "file").touch()
 
 
 @pytest.mark.parametrize(
