@@ -31,7 +31,7 @@ from postseal.database.pool import Database, is_persistent
 from postseal.database.transaction import SET_PLANS, Connection, execute_indexed
 from postseal.delivery import broadcast_queue
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
-from postseal.delivery.store import find_locked
+from postseal.delivery.store import DestinationLock, find_locks
 from postseal.errors import Unavailable
 from postseal.limits import Cache, pause_if_busy
 from postseal.logs import cause_of, logging_errors
@@ -52,10 +52,11 @@ SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
 BROADCAST_RETRY_S: Final = 5.0
 HOLDER_TTL_S: Final = 2 * MAX_SKIP_S
+"""How long the relay remembers a lock. This must outlast the rounds that a tenant skips."""
 LONG_LOCK_S: Final = 5.0
 """The relay logs a destination that one transaction has kept locked for this long."""
 MAX_TAKES: Final = 10
-"""How often a batch is taken to replace the intents of projects that have a locked destination."""
+"""Attempts to fill a batch. Each attempt omits the projects that the earlier attempts found stalled."""
 WAKE_EVERY_S: Final = 2.0
 MAX_WOKEN_DESTINATIONS: Final = 100
 """Per tenant and pass. This bounds the cost of a tenant with many blocked destinations."""
@@ -158,8 +159,8 @@ class Relay:
         self._on_commit = on_commit
         self._slow_tenants: set[str] = set()  # Their search times out, so a separate loop serves them.
         self._failed_tenants = Cache[str, bool](entries=10_000, ttl_s=BROADCAST_RETRY_S, clock=time.monotonic)
-        # The last transaction that was seen to lock each destination, and since when. It must outlast skipped rounds.
-        self._holders = Cache[tuple[str, str, str], tuple[str, float]](
+        # When a batch first met a lock, by (tenant, project) and by (tenant, project, holding transaction).
+        self._locked_since_s = Cache[tuple[str, ...], float](
             entries=10_000, ttl_s=HOLDER_TTL_S + poll_s, clock=time.monotonic
         )
         self._last_streams = Cache[tuple[str, str], int](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
@@ -316,32 +317,33 @@ class Relay:
         return enqueued + len(refused) + len(blocked)
 
     async def _take(self, connection: Connection, tenant: str, only: UUID | None) -> list[WaitingIntent]:
-        """Take a batch without the projects that have a locked destination, unless that destination is only busy."""
-        intents, skipped, seen = list[WaitingIntent](), set[str](), set[tuple[str, str]]()
+        """Take a batch without the projects that a locked destination stalls."""
+        intents, skipped, batch_s = list[WaitingIntent](), set[str](), time.monotonic()
         for _ in range(MAX_TAKES):
             intents = await take_intents(connection, tenant, only=only, skipped=list(skipped))
-            names = {(each.project, each.destination) for each in intents} - seen
-            seen |= names
-            holders = await find_locked(connection, tenant, names) if names else {}
-            stalled = {name[0] for name, holder in holders.items() if not self._note_holder(tenant, *name, holder)}
+            names = {(each.project, each.destination) for each in intents}
+            locks = await find_locks(connection, tenant, names) if names else []
+            stalled = {lock.project for lock in locks if not self._should_wait(tenant, lock, batch_s)}
             if not stalled:
                 break
             skipped |= stalled
         return [each for each in intents if each.project not in skipped]
 
-    def _note_holder(self, tenant: str, project: str, destination: str, holder: str) -> bool:
-        """Return whether a lock has a new holder since an earlier batch. The relay waits only for such a lock.
+    def _should_wait(self, tenant: str, lock: DestinationLock, batch_s: float) -> bool:
+        """Record a lock, and return whether earlier batches met locks in its project, but none with this holder.
 
-        Constant enqueues may never leave a destination unlocked, so the relay must queue with them.
+        Constant enqueues may never leave all destinations of a batch unlocked, so the relay must queue with them.
         """
-        key, now_s = (tenant, project, destination), time.monotonic()
-        previous, since_s = self._holders.peek(key) or (holder, now_s)
-        is_new = holder != previous
-        self._holders.put(key, (holder, now_s if is_new else since_s))
-        if not is_new and now_s - since_s >= LONG_LOCK_S and self._outbox.log_throttle.admit(locked=tenant):
-            why = f"another transaction keeps the destination {destination} locked: see pg_stat_activity"
-            _log.warning("intents_not_enqueued", tenant=tenant, project=project, why=why)
-        return is_new
+
+        def record_age_s(*key: str) -> float:
+            self._locked_since_s.put(key, since_s := self._locked_since_s.peek(key) or batch_s)
+            return batch_s - since_s
+
+        contended_s, held_s = record_age_s(tenant, lock.project), record_age_s(tenant, lock.project, lock.holder)
+        if held_s >= LONG_LOCK_S and self._outbox.log_throttle.admit(locked=tenant):
+            why = f"another transaction keeps the destination {lock.destination} locked: see pg_stat_activity"
+            _log.warning("intents_not_enqueued", tenant=tenant, project=lock.project, why=why)
+        return contended_s > 0 and held_s == 0
 
     async def _publish(
         self, connection: Connection, tenant: str, intents: Sequence[WaitingIntent]

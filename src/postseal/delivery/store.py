@@ -166,13 +166,19 @@ WHERE (
 _FIND_LOCKED = [Statement(text) for text in ("SAVEPOINT probe", FIND_LOCKED, "ROLLBACK TO probe", "RELEASE probe")]
 
 
-async def find_locked(
-    connection: Connection, tenant: str, names: Collection[tuple[str, str]]
-) -> dict[tuple[str, str], str]:
-    """Return the id of the transaction that holds each locked destination, without waiting. Needs SET_PLANS."""
+class DestinationLock(Struct, frozen=True):
+    """A lock on a destination. `holder` is the id of the transaction that has it."""
+
+    project: str
+    destination: str
+    holder: str
+
+
+async def find_locks(connection: Connection, tenant: str, names: Collection[tuple[str, str]]) -> list[DestinationLock]:
+    """Return other transactions' locks on these destinations, without waiting. Needs SET_PLANS."""
     parameters = _pack_names(tenant, names)
     _, found, *_ = await exchange(connection, [statement(**parameters) for statement in _FIND_LOCKED])
-    return {(project, name): holder for project, name, holder in found.rows}
+    return [DestinationLock(*row) for row in found.rows]
 
 
 def _pack_names(tenant: str, names: Collection[tuple[str, str]]) -> dict[str, bytes]:

@@ -414,17 +414,18 @@ async def test_a_locked_destination_does_not_stop_another_project(
 
 
 @pytest.mark.usefixtures("public_key")
+@pytest.mark.parametrize("is_same_destination", [True, False])
 async def test_the_relay_waits_for_a_lock_whose_holder_changes(
-    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch, is_same_destination: bool
 ):
-    """Constant enqueues can keep a destination locked at all times."""
+    """Constant enqueues can keep some destination of a project locked at all times."""
     monkeypatch.setattr(Outbox, "enqueue_in", partialmethod(Outbox.enqueue_in, lock_timeout="0"))
     later, lock = new_destination(access, "later"), "SELECT FROM destinations WHERE stream = %s FOR UPDATE NOWAIT"
     insert_intent(access, data=json.dumps(decision()))
     insert_intent(access, data=json.dumps(decision()), destination="later")
     with as_owner(access) as owner:
         with owner.transaction():
-            owner.execute(lock, [destination.stream])
+            owner.execute(lock, [destination.stream if is_same_destination else later.stream])
             assert await relay.once() == 0  # The second intent does not overtake the first.
         with owner.transaction():
             owner.execute(lock, [destination.stream])
