@@ -51,9 +51,10 @@ DRAIN_S: Final = 1.0
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
 HALVING_FAILURES: Final = 3
 """From this number of failures on, each failure halves the batch. A smaller batch has another `webhook-id`."""
-RETRY_GROWTH: Final = 4
 OUTAGE_FAILURES: Final = 8
 """Replaces HALVING_FAILURES while the receiver is down or throttles. This many failures take about two minutes."""
+RETRY_GROWTH: Final = 4
+"""The factor by which a batch grows after a failure that its size did not cause. Otherwise it grows by a tenth."""
 OUTAGE_STATUSES: Final = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
 NOT_SENT: Final = UNREACHABLE | {Code.TLS_FAILED, Code.SECRET_UNUSABLE}
 """The receiver has not seen the batch after these failures, so its size is not their cause."""
@@ -494,10 +495,12 @@ async def settle(
     Returns whether the webhook is failing now, or None if the attempt does not tell. The call is safe to repeat.
     """
     values = structs.asdict(lease) | {"items": items, "reached": reached, "code": result.code, "status": result.status}
+    was_quick = lease.slowness < QUICK_IN_A_ROW
     if result.delivered:
-        # A batch that is accepted unchanged after a failure shows that the receiver fails for other reasons than size.
-        # Such failures also halve the batches, faster than growth by a tenth could restore them.
-        next_items = RETRY_GROWTH * items if 0 < lease.failures < HALVING_FAILURES else items + 1 + items // 10
+        # If the receiver quickly accepts a batch that failed before, the size was not the cause. Random failures also
+        # halve the batches, faster than growth by a tenth could restore them.
+        is_quick_retry = was_quick and 0 < lease.failures < HALVING_FAILURES
+        next_items = RETRY_GROWTH * items if is_quick_retry else items + 1 + items // 10
         await connection.execute(ADVANCE, values | {"next_items": next_items})
         return False
     values["delay_s"] = requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
@@ -514,7 +517,6 @@ async def settle(
         return None
 
     # Any status can mean that the batch is too large. A slow 502 or 503 is probably a gateway's timeout, not an outage.
-    was_quick = lease.slowness < QUICK_IN_A_ROW
     is_unavailable = was_quick and (result.throttled or result.status in OUTAGE_STATUSES)
     halving_failures = OUTAGE_FAILURES if is_unavailable else HALVING_FAILURES
     if failures >= halving_failures and items > 0 and result.code not in NOT_SENT:

@@ -62,12 +62,16 @@ async def test_the_third_failure_halves_the_batch_for_ten_minutes(project: Proje
         assert await push_sizes(project, receiver, 3) == [2, 3, 4]
 
 
-async def test_an_accepted_retry_undoes_two_halvings(project: Project):
-    """Failures that had nothing to do with the size shrank the batches faster than they grew."""
+@pytest.mark.parametrize(("quick_s", "size"), [(3600.0, 12), (0.0, 5)])
+async def test_only_a_quickly_accepted_retry_undoes_two_halvings(
+    project: Project, monkeypatch: pytest.MonkeyPatch, quick_s: float, size: int
+):
+    """Random failures shrank the batches faster than they grew. But a slow batch may be close to a timeout."""
+    monkeypatch.setattr(pusher, "QUICK_S", quick_s)
     await project.send(*range(4, 22))
     async with receiving(*[response(500)] * 4, NO_CONTENT, response(500), NO_CONTENT) as receiver:
         await project.create(receiver, max_items=12)
-        assert await push_sizes(project, receiver, 8) == [12, 12, 12, 6, 3, 4, 4, 12]
+        assert await push_sizes(project, receiver, 8) == [12, 12, 12, 6, 3, 4, 4, size]
 
 
 async def test_a_new_url_lets_a_halved_batch_grow_at_once(project: Project):
