@@ -153,6 +153,8 @@ class Relay:
         poll_s: float,
         on_commit: Callable[[], None] = lambda: None,
     ) -> None:
+        self.skips_locked = True
+        """Whether a project with a locked destination is left for a later round."""
         self._outbox = outbox
         self._database = database
         self._poll_s = poll_s
@@ -322,7 +324,7 @@ class Relay:
         for _ in range(MAX_TAKES):
             intents = await take_intents(connection, tenant, only=only, skipped=list(skipped))
             names = {(each.project, each.destination) for each in intents}
-            locks = await find_locks(connection, tenant, names) if names else []
+            locks = await find_locks(connection, tenant, names) if names and self.skips_locked else []
             stalled = {lock.project for lock in locks if not self._should_wait(tenant, lock, batch_s)}
             if not stalled:
                 break

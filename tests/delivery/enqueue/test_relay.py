@@ -28,6 +28,7 @@ from postseal.delivery.relay import Relay, WaitingIntent, _Rounds, drop_intents,
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
+from postseal.service.worker import Delivery
 from postseal.wire import ed25519
 from turns import record_turns
 from until import until_async, waits_for_lock
@@ -433,6 +434,20 @@ async def test_the_relay_waits_for_a_lock_whose_holder_changes(
             await until_async(lambda: relaying.done() or waits_for_lock(access))
             owner.execute(lock, [later.stream])  # The relay holds no lock out of order.
     assert await relaying == 2
+
+
+@pytest.mark.usefixtures("public_key")
+async def test_a_worker_that_runs_once_waits_for_a_lock(
+    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(Outbox, "enqueue_in", partialmethod(Outbox.enqueue_in, lock_timeout="0"))
+    insert_intent(access, data=json.dumps(decision()))
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("SELECT FROM destinations FOR UPDATE")
+        working = asyncio.create_task(Delivery(AsyncMock(), AsyncMock(), relay, AsyncMock(), AsyncMock()).once())
+        await until_async(lambda: working.done() or waits_for_lock(access))
+    await working
+    assert destination.highest() == 1
 
 
 async def test_round_reaches_the_tenants_of_later_pages(
