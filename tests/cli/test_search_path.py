@@ -152,6 +152,17 @@ def test_login_allow_warns_of_privileges_beyond_intents(on_database: Cli, access
     assert [(run.code, "is not confined" in run.err) for run in (before, after)] == [(0, False), (0, True)]
 
 
+def test_an_application_cannot_forge_an_unfinished_restore(
+    on_database: Cli, access: Access, empty: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    for database in (access, empty):
+        with as_owner(database) as owner:
+            owner.execute(f"CREATE SCHEMA {migrations.RESTORE_MARKER} AUTHORIZATION postseal_enqueue")
+    assert on_database("tenant", "list").code == on_database("backup", "--to", tmp_path / "backup").code == 0
+    monkeypatch.setenv("POSTSEAL_DATABASE_URL", empty.owner)
+    assert "Another role" in on_database("restore", "--from", tmp_path / "backup").why
+
+
 def test_a_migration_restores_the_search_path(empty: Access):
     with connect_at_startup(empty.owner) as connection:
         connection.execute("SET search_path = billing")

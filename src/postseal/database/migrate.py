@@ -32,7 +32,14 @@ RESERVED_CONNECTIONS_VERSION = 160_000
 SET_OPTION_VERSION = 160_000
 # This empty schema exists until a restore commits. It is not a table, because it must precede the first migration.
 RESTORE_MARKER: LiteralString = "postseal_unfinished_restore"
-FIND_RESTORE_MARKER: LiteralString = f"SELECT WHERE to_regnamespace('{RESTORE_MARKER}') IS NOT NULL"
+# The marker stops the service, so it counts only if its owner could have run a restore.
+FIND_RESTORE_MARKER: LiteralString = """
+SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner
+WHERE n.nspname = '{marker}' AND (
+    r.rolcreaterole OR pg_has_role(r.oid, 'pg_database_owner', 'MEMBER')
+    OR pg_has_role(r.oid, (SELECT nspowner FROM pg_namespace WHERE nspname = 'postseal'), 'MEMBER')
+)
+""".replace("{marker}", RESTORE_MARKER)
 FIND_HIDDEN_VERSION: LiteralString = "SELECT WHERE row_security_active(to_regclass('postseal.schema_migrations'))"
 ALLOW_TEMP_FILES: LiteralString = "ALTER ROLE {} SET temp_file_limit = -1"
 RESTORE_UNFINISHED = (

@@ -400,6 +400,11 @@ def restore(
     with reporting_slow_commit():
         with connect_at_startup(access.owner) as connection:
             connection.execute(f"CREATE SCHEMA IF NOT EXISTS {RESTORE_MARKER}")
+            if not connection.execute(FIND_RESTORE_MARKER).rowcount:
+                raise ArchiveError(
+                    f"Another role than the database's owner has created the schema {RESTORE_MARKER}. "
+                    "Drop that schema, and restore again as the database's owner."
+                )
         access.migrate()
     return run_until_signal(_load(access, archive, manifest, account, allow_violations=allow_violations))
 
