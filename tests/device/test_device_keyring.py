@@ -17,7 +17,7 @@ from keyrings.alt.file import PlaintextKeyring
 from plane import BOOT_ID, Opened, Plane, require_once, run_program, send
 
 from postseal.cli import own_device
-from postseal.device import Device, Event, HomeUnusable, enrolment
+from postseal.device import Device, Event, HomeUnusable, background, enrolment
 from postseal.device.home import FileLock, Home
 from postseal.device.identity import KEYRING_SERVICE, KeyStore, read_identity
 from postseal.device.repair import list_losses
@@ -25,7 +25,7 @@ from postseal.device.results import Result
 from postseal.device.store import Store
 from postseal.errors import KeyUnusable, Reason, Refused
 from postseal.wire.identity import FLEET_CODE_PREFIX
-from until import until
+from until import WAIT_LIMIT_S, until
 
 
 @pytest.fixture
@@ -408,3 +408,56 @@ def test_a_run_that_is_stopped_at_the_keyring_does_not_blame_the_network(
         run()
     [condition] = at_exit or list_conditions()
     assert "waited for the system's keyring. Answer its unlock dialog" in str(condition)
+
+
+@pytest.fixture
+def frozen(kept_home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
+    """Freeze the keyring of a device with one pending event. The threads in `waiting` continue after `thaw()`."""
+    send(opened(kept_home), 1)
+    waiting, thawed, get_password = list[threading.Thread](), threading.Event(), keyring.get_password
+
+    def wait(service: str, keyid: str) -> str | None:
+        waiting.append(threading.current_thread())
+        thawed.wait(WAIT_LIMIT_S)
+        return get_password(service, keyid)
+
+    def thaw() -> None:
+        thawed.set()
+        for thread in waiting:
+            thread.join()
+
+    monkeypatch.setattr(keyring, "get_password", wait)
+    yield SimpleNamespace(waiting=waiting, thaw=thaw)
+    thaw()
+
+
+def test_a_run_that_is_stopped_elsewhere_does_not_blame_the_keyring(
+    kept_home: Path, opened: Opened, frozen: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the thread that a status had left at the keyring counted for the whole process."""
+    monkeypatch.setattr("postseal.device.identity.KEYRING_CHECK_S", 0.0)
+    (device := opened(kept_home)).status()
+    until(lambda: frozen.waiting)
+    monkeypatch.setattr("postseal.device.http.HttpClient.get", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("postseal.device.http.HttpClient.post", Mock(side_effect=KeyboardInterrupt))
+    for run in (device.sync, lambda: device.receive(print)):
+        with pytest.raises(KeyboardInterrupt):
+            run()
+    assert ["keyring" in str(each) for each in Home(kept_home).conditions.current()] == [False, False]
+
+
+def test_a_frozen_keyring_does_not_hold_up_a_shutdown(
+    plane: Plane, kept_home: Path, opened: Opened, frozen: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: `receive --follow` outlasted SIGTERM. A late unlock must not start a command."""
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.0)
+    plane.deliver("sensor")
+    device, handler = opened(kept_home), Mock(return_value=None)
+    with device.connected(handler):
+        until(lambda: len(frozen.waiting) == 2)  # The claim and the report need a signature.
+    assert all(thread.is_alive() for thread in frozen.waiting)
+    assert "waited for the system's keyring" in str(Home(kept_home).conditions.get("claiming"))
+    frozen.thaw()
+    handler.assert_not_called()
+    plane.make_due()
+    assert device.receive(handler).handled == 1

@@ -10,7 +10,7 @@ from typing import Final
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.http import Backoff, HttpClient
-from postseal.device.identity import read_identity
+from postseal.device.identity import is_waiting_for_keyring, read_identity
 from postseal.device.outbox import Outbox
 from postseal.device.receive import ReceiveReport
 from postseal.device.store import Store
@@ -228,7 +228,7 @@ def _join(
     while thread and thread.is_alive():
         if is_late := time.monotonic() > until_s:
             on_late()
-            if http().connection.is_connecting:
-                break  # Connecting cannot be aborted. The thread exits by itself afterwards.
+            if http().connection.is_connecting or is_waiting_for_keyring(thread.ident):
+                break  # Neither wait can be aborted. The thread exits by itself afterwards.
         http().abort(only_long_poll=not is_late)
         thread.join(0.05)

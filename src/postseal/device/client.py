@@ -364,7 +364,7 @@ class Device:
             if pending and not self._home.conditions.get("sending"):
                 text = f"sending: a sync was stopped before it had a result (pending events: {pending})"
                 advice = INTERRUPTED_ADVICE
-                if is_waiting_for_keyring():
+                if is_waiting_for_keyring(threading.get_ident()):
                     advice = f"The process waited for the system's keyring. {KEYRING_ADVICE}"
                 self._home.conditions.report("sending", "interrupted", text, advice)
 

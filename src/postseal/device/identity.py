@@ -255,9 +255,10 @@ class KeyStore:
                 notice.cancel()
 
 
-def is_waiting_for_keyring() -> bool:
-    """Whether a thread waits for the keyring, or the exception being handled has interrupted such a wait."""
-    return bool(_keyring_calls) or KEYRING_INTERRUPTED in getattr(sys.exception(), "__notes__", ())
+def is_waiting_for_keyring(thread_id: int | None) -> bool:
+    """Whether the thread waits for the keyring, or is the caller and handles an exception that ended such a wait."""
+    error = sys.exception() if thread_id == threading.get_ident() else None
+    return thread_id in _keyring_calls or KEYRING_INTERRUPTED in getattr(error, "__notes__", ())
 
 
 @dataclass(frozen=True, slots=True)

@@ -113,7 +113,7 @@ class _Call:
     handler: Handlers | None = None
     report: ReceiveReport = field(default_factory=ReceiveReport)
     has_threads: bool = False
-    is_running: bool = False
+    thread_id: int | None = None  # Of the calling thread, until the call ends.
     has_ended_in_handler: bool = False  # An exception such as SystemExit has left a handler, and ends the call.
     upload: Callable[[], object] | None = None  # Sends the stored results.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
@@ -167,7 +167,7 @@ class Receiver:
     @property
     def is_awaiting_response(self) -> bool:
         """Whether a call is running, and waits neither for a handler nor for a new command."""
-        return self._call.is_running and not self.is_handling and uptime_s() >= self._claims.poll_ends_s
+        return self._call.thread_id is not None and not self.is_handling and uptime_s() >= self._claims.poll_ends_s
 
     def receive(
         self,
@@ -200,7 +200,8 @@ class Receiver:
             self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
         ):
             if is_locked:
-                self._call, self._claims.stop = _Call(handler, report, in_threads, is_running=True, upload=upload), stop
+                self._call = _Call(handler, report, in_threads, threading.get_ident(), upload=upload)
+                self._claims.stop = stop
                 self._run_call(wait_s, is_short_poll=is_short_poll)
         if is_short_poll and not report.claimed:
             stop.wait(SHORT_POLL_PAUSE_S)
@@ -208,7 +209,7 @@ class Receiver:
 
     def report_interruption(self, cause: str) -> None:
         """Report an abandoned call. A short run may end before any request times out, and would leave no condition."""
-        if is_waiting_for_keyring():
+        if is_waiting_for_keyring(self._call.thread_id):
             text = f"receiving: {cause} while it waited for the system's keyring"
             self._conditions.report("claiming", "interrupted", text, KEYRING_ADVICE)
         elif "receiving" not in self._conditions.logged:
@@ -266,7 +267,7 @@ class Receiver:
             try:
                 self._follow_threads()
             finally:
-                call.is_running = False
+                call.thread_id = None
                 if not is_interrupted:
                     self._settlements.save()
             if is_interrupted or stop.is_set():
