@@ -28,6 +28,7 @@ from postseal.device import (
     workers,
 )
 from postseal.device.responses import Response
+from postseal.limits import Rate, RateLimiter
 from until import until
 
 SHORT_RUNS = "If the device uses short runs under a strict rate limit,"
@@ -153,6 +154,26 @@ def test_short_runs_share_the_services_rate_limit(
             with Device(home) as run, pytest.raises(Unreachable, match="sync_rate_limited"):
                 run.sync(retry_for_s=0)
     assert min(plane.cursor("sensor", project)[0] for project in projects) >= 2
+
+
+@pytest.mark.parametrize("projects", [("apollo", "zeus")])
+def test_short_runs_send_a_backlog_with_fewer_permits_than_its_first_batch(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: each new process tried only a full batch, and another project kept the permits from adding up."""
+    monkeypatch.setattr(random, "random", lambda: 0.0)
+    monkeypatch.setattr(sync, "MAX_JOBS", 1)
+    device.send_all([Event("heartbeat", beat(1), project="apollo")] * 20)
+    limiter = RateLimiter(Rate(per_s=1, burst=100), lambda: 0.0)
+    limiter.take("sensor", 100)
+    limited = answer("429 X", problem("sync_rate_limited", retryable=True), "Retry-After: 20")
+    with through(device, plane, lambda body: None if limiter.take("sensor", len(body.split())).granted else limited):
+        for number in (1, 2):
+            limiter.refund("sensor")
+            send(device, number, project="zeus")
+            with Device(home) as run, pytest.raises(Unreachable, match="sync_rate_limited"):
+                run.sync(retry_for_s=0)
+    assert len(plane.retained("sensor")) == 2
 
 
 @pytest.mark.parametrize(

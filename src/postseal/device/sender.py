@@ -511,7 +511,7 @@ class Sender:
         return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
 
     def _deliver(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int] | None:
-        """Post a batch and tell the batcher the result. Return None if the request was lost."""
+        """Post a batch and tell the batcher the result. Return None if the batcher must choose again."""
         may_time_out = self.batcher.size.may_time_out(count_bytes(events)) or self.batcher.upload_s(events)
         with job.take_turn() if may_time_out else nullcontext():
             started_s = time.monotonic()
@@ -519,7 +519,9 @@ class Sender:
                 result = self._post(job, events)
             except TooFewPermits:
                 self.batcher.size.on_too_few_permits(events)
-                raise
+                if self._delivered_s or len(events) == 1:
+                    raise
+                return None  # Try the smaller batch now. The next process would start with a full batch again.
             except RequestLost as error:
                 if job.stop.is_set():  # An abandoned request says nothing about the events.
                     raise
