@@ -200,14 +200,16 @@ class Syncer:
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
-    def follow(self, retry_for_s: float, stop: threading.Event, needed: set[str] | None) -> Follower:
-        """Return a follower for the results in the `needed` projects, or else for the events that are pending now.
+    def follow_results(self, projects: set[str], stop: threading.Event) -> Follower:
+        """Return a follower for the results of commands in these projects."""
+        return Follower(self._home, lambda: len(projects & self._outbox.projects_with_results()), stop)
+
+    def follow_events(self, retry_for_s: float, stop: threading.Event) -> Follower:
+        """Return a follower for the events that are pending now.
 
         The follower keeps trying to take the lock for LINGER_S after these events are sent,
         because only the holder of the lock compares the streams and notices a restored service.
         """
-        if needed is not None:
-            return Follower(self._home, lambda: len(needed & self._outbox.projects_with_results()), stop)
         newest = MAX_INTEGER
         with suppress(DeviceError):  # The sync reports an unreadable outbox.
             newest = self._outbox.newest_number()

@@ -97,7 +97,10 @@ class Workers:
         stop_sending, follower = stop, None
         if waits:
             stop_sending = _NestedStop(stop)  # The upkeep outlasts a sync that ends early.
-            follower = syncer.follow(retry_for_s, stop_sending, needed)
+            if needed is None:
+                follower = syncer.follow_events(retry_for_s, stop_sending)
+            else:
+                follower = syncer.follow_results(needed, stop_sending)
         try:
             with tracing.span("sync", "CLIENT"):
                 result = syncer.sync(
