@@ -4,9 +4,13 @@ import ctypes
 import os
 import subprocess
 import sys
+import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
+
+from made_home import ROOT_VARIABLE
 
 READ_ONLY, REMOUNT, DETACH = 1, 32, 2
 """MS_RDONLY, MS_REMOUNT and MNT_DETACH of Linux."""
@@ -32,9 +36,11 @@ READ_SHIM = r"""
 #include <stdlib.h>
 #include <sys/stat.h>
 #include <unistd.h>
+#define BAD(name) strtoull(getenv("BAD_" #name), NULL, 10)
 ssize_t pread64(int descriptor, void *buffer, size_t size, off64_t at) {
     struct stat file;
-    if (getenv("BAD_BLOCKS") && !fstat(descriptor, &file) && file.st_ino == INODE && at < END && at + size > START) {
+    if (getenv("BAD_BLOCKS") && !fstat(descriptor, &file) && file.st_ino == BAD(INODE)
+        && at < BAD(END) && at + size > BAD(START)) {
         errno = EIO;
         return -1;
     }
@@ -142,28 +148,28 @@ def build_sync_shim(folder: Path) -> tuple[Path, Path]:
     return library, flag
 
 
-def with_bad_blocks(folder: Path, file: Path, blocks: range) -> dict[str, str]:
+def with_bad_blocks(file: Path, blocks: range) -> dict[str, str]:
     """Return an environment in which these blocks of a file are unreadable, until the process unsets BAD_BLOCKS."""
-    values = [f"-DINODE={file.stat().st_ino}", f"-DSTART={blocks.start * 4096}", f"-DEND={blocks.stop * 4096}"]
-    command = ["gcc", "-shared", "-fPIC", *values, "-x", "c", "-", "-o", str(folder / "read_shim.so")]
-    subprocess.run(command, input=READ_SHIM, text=True, check=True)
-    return os.environ | {"LD_PRELOAD": str(folder / "read_shim.so"), "BAD_BLOCKS": "1"}
+    values = {"BLOCKS": 1, "INODE": file.stat().st_ino, "START": blocks.start * 4096, "END": blocks.stop * 4096}
+    return os.environ | {"LD_PRELOAD": _build(READ_SHIM)} | {f"BAD_{name}": str(each) for name, each in values.items()}
 
 
-def with_failing_calls(folder: Path, call: str, name: str, *, count: int = 1) -> dict[str, str]:
+def with_failing_calls(call: str, name: str, *, count: int = 1) -> dict[str, str]:
     """Return an environment in which `count` calls of open64, pread64 or pwrite64 fail for files with this name."""
-    if not (library := folder / "call_shim.so").exists():
-        subprocess.run(
-            ["gcc", "-shared", "-fPIC", "-x", "c", "-", "-o", library], input=CALL_SHIM, text=True, check=True
-        )
-    return os.environ | {"LD_PRELOAD": str(library), "CALL": call, "NAME": name, "SKIP": "0", "COUNT": str(count)}
+    return os.environ | {"LD_PRELOAD": _build(CALL_SHIM), "CALL": call, "NAME": name, "SKIP": "0", "COUNT": str(count)}
 
 
-def with_quota(folder: Path) -> dict[str, str]:
+def with_quota() -> dict[str, str]:
     """Return an environment in which every disk seems to have free space, and a full disk reports EDQUOT."""
-    command = ["gcc", "-shared", "-fPIC", "-x", "c", "-", "-o", str(folder / "quota_shim.so")]
-    subprocess.run(command, input=QUOTA_SHIM, text=True, check=True)
-    return os.environ | {"LD_PRELOAD": str(folder / "quota_shim.so")}
+    return os.environ | {"LD_PRELOAD": _build(QUOTA_SHIM)}
+
+
+@cache
+def _build(source: str) -> str:
+    """Compile a preload library, once per process, and return its path."""
+    library = f"{tempfile.mkdtemp(dir=os.environ[ROOT_VARIABLE])}/shim.so"
+    subprocess.run(["gcc", "-shared", "-fPIC", "-x", "c", "-", "-o", library], input=source, text=True, check=True)
+    return library
 
 
 def _mount(folder: Path, flags: int, options: str) -> None:

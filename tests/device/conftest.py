@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from commanding import credential
-from plane import PROJECT, NewThreads, Opened, Plane, Running, open_pools, running_plane
+from plane import PROJECT, WINDOW, NewThreads, Opened, Plane, Running, open_pools, running_plane, set_window
 
 from certificates import make_authority
 from fleet import as_owner
@@ -122,24 +122,40 @@ def unordered(plane: Plane, home: Path) -> None:
 
 
 @pytest.fixture
+def small_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shrink the service's window to WINDOW, and keep the device's limits below it."""
+    set_window(monkeypatch, WINDOW)
+    monkeypatch.setattr(batches, "PROBE_WINDOW", WINDOW - 4)
+    monkeypatch.setattr(batches, "BATCH_EVENTS", WINDOW // 3)
+    monkeypatch.setattr(sender, "MAX_CONTROLS", 2)
+
+
+@pytest.fixture
 def shared_claim(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let several commands share a device's first claim."""
     monkeypatch.setattr(claims, "FIRST_CLAIM_SIZE", 5)
 
 
+@pytest.fixture(scope="session")
+def example_tls(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, ssl.SSLContext]:
+    """An authority's certificate, and a server's context for two.example."""
+    authority = make_authority(tmp_path_factory.mktemp("authority"))
+    return authority.file, authority.serving("DNS:two.example")
+
+
 @pytest.fixture
-def two_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
+def two_addresses(example_tls: tuple[Path, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
     """Resolve two.example and three.example, both with 127.0.0.1 last. Return a server's context for two.example."""
-    authority, resolve = make_authority(tmp_path), socket.getaddrinfo
+    (certificate, context), resolve = example_tls, socket.getaddrinfo
     hosts = {"two.example": ["127.0.0.2", "127.0.0.1"], "three.example": ["127.0.0.2", "127.0.0.3", "127.0.0.1"]}
 
     def resolve_to_several(host: str, *arguments: Any, **options: Any) -> list[Any]:
         return [info for each in hosts.get(host, [host]) for info in resolve(each, *arguments, **options)]
 
-    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
     monkeypatch.setenv("no_proxy", "*")
     monkeypatch.setattr(socket, "getaddrinfo", resolve_to_several)
-    return authority.serving("DNS:two.example")
+    return context
 
 
 @pytest.fixture

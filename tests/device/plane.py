@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from uuid import uuid4
 
+import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from fleet import as_owner, local_operator
@@ -34,6 +35,7 @@ from postseal.device.home import Home
 from postseal.device.identity import KeyStore
 from postseal.device.store import Store
 from postseal.http.server import bind, listening
+from postseal.ingest import commit
 from postseal.registry import keys
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device
 from postseal.registry.keys import KeyName
@@ -50,6 +52,7 @@ Opened = Callable[..., Device]
 NewThreads = Callable[[], list[threading.Thread]]
 
 PROJECT = "apollo"
+WINDOW = 64  # With the fixture `small_window`.
 BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
 
 
@@ -71,6 +74,12 @@ def pending(device: Device) -> list[int]:
 def set_url(device: Device, url: str) -> None:
     """Point the device at another URL."""
     device._store.write("UPDATE device SET url = ?", url)
+
+
+def set_window(monkeypatch: pytest.MonkeyPatch, window: int) -> None:
+    """Change the window of the running service."""
+    decide = commit.decide
+    monkeypatch.setattr(commit, "decide", lambda cursor, **facts: decide(cursor, **facts | {"window": window}))
 
 
 def open_store(home: Path) -> Store:

@@ -210,10 +210,15 @@ def read_rows(file: Path) -> Rows:
     with closing(sqlite3.connect(file)) as database:
         database.row_factory = sqlite3.Row
         for table, key in (("events", "idempotency_key"), ("received", "fingerprint")):
-            for number in range(1, 250):  # A campaign stores fewer rows.
-                with suppress(sqlite3.DatabaseError):
-                    select = f"SELECT * FROM {table} WHERE id = ?"  # noqa: S608 - constants
-                    rows |= {row[key]: dict(row) | {"id": 0} for row in database.execute(select, [number])}
+            select = f"SELECT * FROM {table}"  # noqa: S608 - constants
+            try:
+                found = database.execute(select).fetchall()
+            except sqlite3.DatabaseError:
+                found = list[Any]()
+                for number in range(1, 250):  # A campaign stores fewer rows.
+                    with suppress(sqlite3.DatabaseError):
+                        found += database.execute(f"{select} WHERE id = ?", [number])
+            rows |= {row[key]: dict(row) | {"id": 0} for row in found}
     return rows
 
 

@@ -258,8 +258,15 @@ def test_a_timeout_from_a_signal_handler_is_no_fault_of_the_home(
     assert not device.status().conditions
 
 
-@pytest.mark.parametrize("step", ["response", "handshake", "tunnel", "handshake in a tunnel"])
-@pytest.mark.parametrize("call", ["sync()", "receive(print)", "rotate_key()"])
+@pytest.mark.parametrize(
+    ("call", "step"),
+    [
+        ("sync()", "response"),  # Its requests run in other threads, so the step makes no difference.
+        *itertools.product(
+            ["receive(print)", "rotate_key()"], ["response", "handshake", "tunnel", "handshake in a tunnel"]
+        ),
+    ],
+)
 def test_a_timeout_from_a_signal_handler_is_no_fault_of_the_network(device: Device, home: Path, call: str, step: str):
     """Regression: the call took the application's time limit for a network timeout, and continued."""
     children = list[subprocess.Popen[bytes]]()

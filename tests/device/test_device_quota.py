@@ -49,7 +49,7 @@ def limited(plane: Plane, tmp_path: Path, request: pytest.FixtureRequest) -> Ite
         return
     is_quota = request.param == "quota"
     limit_files = partial(resource.setrlimit, resource.RLIMIT_FSIZE, (LIMIT_MIB << 20, LIMIT_MIB << 20))
-    options = {"env": with_quota(tmp_path)} if is_quota else {"preexec_fn": limit_files}
+    options = {"env": with_quota()} if is_quota else {"preexec_fn": limit_files}
     with mounted(tmp_path / "disk", LIMIT_MIB if is_quota else 256) as disk:
         plane.enrol(disk / "home", "sensor")
         plane.operate(put_kind, NewKind(infer_schema([{"kind": "acme.log", "text": "x" * 50_000}])))
@@ -112,7 +112,7 @@ def test_a_failed_write_deletes_no_acknowledged_event(home: Path, opened: Opened
 for number in range(4, 9):
     try: send(Device(home), number)
     except HomeUnusable as error: assert "dmesg" in error.advice"""
-    run_program(home, code, env=with_failing_calls(home.parent, "pwrite64", name, count=3))
+    run_program(home, code, env=with_failing_calls("pwrite64", name, count=3))
     assert len(opened(home).outbox.entries("acknowledged")) == 3
 
 

@@ -18,10 +18,10 @@ from postseal.device.identity import read_identity
 from postseal.device.store import WAL_FAILED
 
 
-def send_and_die(home: Path) -> None:
-    """Send 60 events, and leave the files as `kill -9` would."""
+def send_and_die(home: Path, count: int = 60) -> None:
+    """Send events, and leave the files as `kill -9` would."""
     with Device(running := home.rename(home.with_name("running"))) as device:
-        send(device, *range(1, 61))
+        send(device, *range(1, count + 1))
         shutil.copytree(running, home)
 
 
@@ -124,13 +124,13 @@ def test_a_damaged_log_loses_only_what_was_damaged(
 
 def test_a_flipped_salt_after_a_damaged_header_costs_only_its_frame(home: Path, opened: Opened):
     """Regression: the repair took the salt of the first valid frame, and so discarded all other frames."""
-    send_and_die(home)
+    send_and_die(home, 10)
     content = bytearray((wal := home / "device.db-wal").read_bytes())
     content[0] ^= 1
     content[repair.WAL_HEADER + 8] ^= 1
     wal.write_bytes(content)
     rebuild(file := home / "device.db")
-    assert (opened(home).status().streams[0].pending, repair.list_losses(file)) == (60, [])
+    assert (opened(home).status().streams[0].pending, repair.list_losses(file)) == (10, [])
 
 
 @pytest.mark.parametrize("is_wal_damaged", [True, False])
@@ -172,11 +172,11 @@ def test_a_repair_after_a_power_cut_does_not_undo_a_key_rotation(synced: list[by
 
 def test_a_power_cut_soon_after_the_enrolment_starts_no_repair(synced: list[bytes], home: Path, opened: Opened):
     """Regression: the snapshot was still empty on the disk, so a torn commit counted as damage."""
-    send_and_die(home)
+    send_and_die(home, 10)
     (home / "device.db-copy").write_bytes(synced[-1])
     (wal := home / "device.db-wal").write_bytes(wal.read_bytes()[:-512] + b"?" * 512)
     status = opened(home).status()
-    assert (status.conditions, status.streams[0].pending) == ([], 59)
+    assert (status.conditions, status.streams[0].pending) == ([], 9)
 
 
 @pytest.mark.parametrize(
@@ -287,26 +287,26 @@ def test_a_log_handler_can_send_what_the_store_logs(
 
 def test_garbage_in_the_log_is_not_taken_for_pages(home: Path):
     """Regression: a random page number made the file terabytes long, and the repair read all of it."""
-    send_and_die(home)
+    send_and_die(home, 10)
     scribble(home / "device.db-wal", 0, b"\0\1\1\1" * 4096)
     with Device(home) as device:
-        assert device.send("heartbeat", beat(61)).sequence == 61
+        assert device.send("heartbeat", beat(11)).sequence == 11
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 0)])
 def test_wal_of_a_dead_process_outlives_its_database(home: Path, opened: Opened, damage: Callable[[Path], None]):
     """SQLite's log has the newest events: it is neither deleted nor mixed into a new database."""
-    send_and_die(home)
+    send_and_die(home, 10)
     damage(home / "device.db")
-    assert opened(home).status().streams[0].pending == 60
+    assert opened(home).status().streams[0].pending == 10
 
 
 def test_a_repair_does_not_write_to_the_damaged_file(home: Path, opened: Opened):
     """Regression: the repair copied the WAL into that file first, so it failed while the file refused writes."""
-    send_and_die(home)
+    send_and_die(home, 10)
     scribble(home / "device.db-wal", 0, bytes(32))
     before = (home / "device.db").read_bytes()
-    assert pending(opened(home)) == list(range(1, 61))
+    assert pending(opened(home)) == list(range(1, 11))
     assert (home / "damaged-1" / "device.db").read_bytes() == before
 
 
@@ -336,11 +336,11 @@ def test_a_deleted_log_loses_nothing(home: Path):
     device.close()
 
 
-def test_a_bad_sector_in_the_wal_costs_only_its_own_events(home: Path, opened: Opened, tmp_path: Path):
+def test_a_bad_sector_in_the_wal_costs_only_its_own_events(home: Path, opened: Opened):
     """Regression: every repair failed."""
     send_and_die(home)
     code = "from postseal.device import repair\nrepair.READ_RETRY_S = 0\nsend(Device(home), 61)"
-    run_program(home, code, env=with_bad_blocks(tmp_path, home / "device.db-wal", range(25, 26)))
+    run_program(home, code, env=with_bad_blocks(home / "device.db-wal", range(25, 26)))
     assert pending(opened(home)) == list(range(1, 62))  # Later frames have the same page.
 
 
@@ -357,7 +357,7 @@ def test_a_repair_waits_for_a_read_fault_to_end(home: Path, opened: Opened, code
     with Device(home) as device:
         device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
     code = f"from postseal.device import repair\n{code}\nprint(*Device.inspect(home).conditions)"
-    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(1, 25)))
+    output = run_program(home, code, env=with_bad_blocks(home / "device.db", range(1, 25)))
     assert ("24 blocks" in output) == ("READ_RETRY_S = 0" in code)
     assert (len(pending(opened(home))) < 200) == is_lost
 
@@ -372,7 +372,7 @@ for boot in range(6):
     for uptime_s in (20, 120):
         time.monotonic = lambda: uptime_s
         Device.inspect(home)"""
-    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(1, 25)))
+    output = run_program(home, code, env=with_bad_blocks(home / "device.db", range(1, 25)))
     assert (output.split(), (home / "damaged-1").exists()) == (["False"] * 6, True)
 
 
@@ -385,7 +385,7 @@ def test_a_repair_waits_longer_while_both_copies_of_the_identity_are_unreadable(
 repair.READ_RETRY_S, read = 0, repair._Pages._read_once
 repair._Pages._read_once = lambda pages, number: b"" if pages._file.name.endswith("-copy") else read(pages, number)
 print(*Device.inspect(home).conditions)"""
-    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(page - 1, page)))
+    output = run_program(home, code, env=with_bad_blocks(home / "device.db", range(page - 1, page)))
     assert pending(opened(home)) == list(range(1, 21))
     assert "2 blocks" in output
 
@@ -397,9 +397,9 @@ print(*Device.inspect(home).conditions)"""
 def test_a_read_fault_that_begins_during_a_repair_loses_nothing(home: Path, opened: Opened, name: str, ends: str):
     """Regression: the repair checked the files only before it copied them."""
     with Device(home) as device:
-        device.send_all([Event("heartbeat", beat(n)) for n in range(61, 201)])
-    send_and_die(home)
-    environment = with_bad_blocks(home.parent, home / name, range(1, 10_000))
+        device.send_all([Event("heartbeat", beat(n)) for n in range(11, 41)])
+    send_and_die(home, 10)
+    environment = with_bad_blocks(home / name, range(1, 10_000))
     code = f"""from postseal.device import repair
 {ends}
 os.unsetenv("BAD_BLOCKS")
@@ -410,7 +410,7 @@ Device.inspect(home)"""
     (home / "damaged").mkdir(0o700)
     run_program(home, code, env=environment)
     assert (home / "damaged-1").exists() == ("sleep" in ends)
-    assert sorted(pending(opened(home))) == list(range(1, 201))
+    assert sorted(pending(opened(home))) == list(range(1, 41))
 
 
 def test_a_later_call_retries_the_last_unreadable_blocks(home: Path, opened: Opened):
@@ -422,7 +422,7 @@ def test_a_later_call_retries_the_last_unreadable_blocks(home: Path, opened: Ope
 repair.measure_wait_s = lambda _: repair.READ_RETRY_S
 time.sleep = lambda _: os.unsetenv('BAD_BLOCKS')
 Device(home).outbox.entries("pending", limit=200)"""
-    run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(page, page + 1)))
+    run_program(home, code, env=with_bad_blocks(home / "device.db", range(page, page + 1)))
     assert (home / "damaged-1").exists()
     assert len(pending(opened(home))) == 200
 
@@ -430,32 +430,30 @@ Device(home).outbox.entries("pending", limit=200)"""
 @pytest.mark.parametrize("count", range(1, 7))
 def test_failures_to_open_the_wal_index_lose_nothing(home: Path, opened: Opened, count: int):
     """Regression: SQLite deleted the WAL when it closed the failed connection."""
-    send_and_die(home)
-    run_program(
-        home, "Device.inspect(home)", env=with_failing_calls(home.parent, "open64", "device.db-shm", count=count)
-    )
-    assert pending(opened(home)) == list(range(1, 61))
+    send_and_die(home, 10)
+    run_program(home, "Device.inspect(home)", env=with_failing_calls("open64", "device.db-shm", count=count))
+    assert pending(opened(home)) == list(range(1, 11))
 
 
 def test_a_database_that_cannot_take_the_wal_is_reported(home: Path, opened: Opened):
     """Regression: the WAL filled the disk without a sign of the cause."""
-    send_and_die(home)
-    run_program(home, "send(Device(home), 61)", env=with_failing_calls(home.parent, "pwrite64", "device.db", count=999))
+    send_and_die(home, 10)
+    run_program(home, "send(Device(home), 11)", env=with_failing_calls("pwrite64", "device.db", count=999))
     device = opened(home)
     assert [condition.code for condition in device.status().conditions] == ["disk_error"]
-    send(device, 62)
-    assert (device.status().conditions, len(pending(device))) == ([], 62)
+    send(device, 12)
+    assert (device.status().conditions, len(pending(device))) == ([], 12)
 
 
 def test_a_failed_checkpoint_is_repeated_after_a_pause(home: Path):
     """The report outlived the fault. But each try rewrites the WAL, so a send must not always try."""
-    send_and_die(home)
+    send_and_die(home, 10)
     code = """device = Device(home)
-for number, passed_s in [(61, 0), (62, 0), (63, 3_600)]:
+for number, passed_s in [(11, 0), (12, 0), (13, 3_600)]:
     time.monotonic = lambda: passed_s
     send(device, number)
     print(len(device.status().conditions), end="")"""
-    assert run_program(home, code, env=with_failing_calls(home.parent, "pwrite64", "device.db")) == "110"
+    assert run_program(home, code, env=with_failing_calls("pwrite64", "device.db")) == "110"
 
 
 @pytest.mark.parametrize("is_connected", [False, True])
@@ -489,7 +487,7 @@ repair.READ_RETRY_S = 0
 Device.inspect(home)
 time.{clock} = lambda read=time.{clock}: read() + 3_600
 Device.inspect(home)"""
-    run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(1, 25)))
+    run_program(home, code, env=with_bad_blocks(home / "device.db", range(1, 25)))
     assert (len(pending(opened(home))) < 200) == is_lost
 
 

@@ -4,6 +4,7 @@ import shutil
 import sqlite3
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
@@ -12,7 +13,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from plane import PROJECT, Opened, Plane, Running, problems, require_once, send, set_url
+from plane import PROJECT, Opened, Plane, Running, problems, require_once, running_plane, send, set_url
 
 from databases import copied
 from fleet import as_owner
@@ -29,6 +30,21 @@ from postseal.wire.identity import generate_credential
 from until import until
 
 
+@pytest.fixture(scope="module")
+def second_service(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plane]:
+    """A service with another URL and database than `service`."""
+    with running_plane(shared_access, tmp_path_factory.mktemp("keys")) as plane:
+        yield plane
+
+
+def add_tenant(service: Plane, tenant: str) -> Plane:
+    """Create a tenant with this name and without signing keys."""
+    plane = replace(service, tenant=tenant)
+    plane.query("INSERT INTO tenants VALUES (%s)")
+    plane.query("INSERT INTO projects VALUES (%s, %s)", PROJECT)
+    return plane
+
+
 def renew(device: Device) -> None:
     """Renew the credential and rotate the key."""
     device._store.write("UPDATE device SET credential_renews_ms = contact_ms - 1")
@@ -36,8 +52,9 @@ def renew(device: Device) -> None:
 
 
 def test_restored_service_recovers_lost_events_key_and_credential(
-    access: Access, running: Running, tmp_path: Path, opened: Opened
+    access: Access, running: Running, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
+    monkeypatch.setattr(batches, "BATCH_EVENTS", 5)
     with running(access) as fresh:
         plane = fresh.with_tenant()
         plane.enrol(tmp_path / "home", "sensor")
@@ -50,7 +67,7 @@ def test_restored_service_recovers_lost_events_key_and_credential(
     with copied(access) as older:
         with running(access) as newer:
             renew(device)
-            sent |= send(device, *range(4, 150))
+            sent |= send(device, *range(4, 15))
             device.sync()
             tenant = Plane(access, newer.url, newer.signing, plane.tenant)
             tenant.deliver("sensor")
@@ -60,8 +77,8 @@ def test_restored_service_recovers_lost_events_key_and_credential(
             assert plane.cursor("sensor") == (4, 4)
             with Device(tmp_path / "home") as again:  # as after a restart; a running device detects it
                 report = again.sync()
-            assert (report.lost, report.filled, report.blocked) == (147, 0, {})  # with the result of a lost command
-            sent |= send(device, 150)
+            assert (report.lost, report.filled, report.blocked) == (12, 0, {})  # with the result of a lost command
+            sent |= send(device, 15)
             device.sync()
             require_once(plane, device, "sensor", sent)
             plane.deliver("sensor")  # with a sequence that the device has seen
@@ -69,51 +86,73 @@ def test_restored_service_recovers_lost_events_key_and_credential(
             assert [event.sequence for event in kept] == [1, 2, 2]
 
 
-@pytest.mark.parametrize("then", ["sync", "recover", "restore"])
+LOSSES = ("events", "counters", "project")
+"""Each of these devices loses its pending events and its record of a command. Two also lose their sequence counters."""
+
+
+@pytest.mark.parametrize("then", ["sync", "recover"])
+@pytest.mark.parametrize("name", LOSSES)
 def test_a_repaired_device_goes_on_and_reports_its_losses(
-    access: Access, running: Running, tmp_path: Path, opened: Opened, then: str
+    plane: Plane, tmp_path: Path, opened: Opened, name: str, then: str
 ):
-    """Each device loses its pending events and its record of a command. Two also lose their sequence counters."""
-    names, runs = ("events", "counters", "project"), list[str]()
+    plane.enrol(home := tmp_path / name, name)
+    plane.deliver(name)
+    use_and_damage(home)
+    require_repaired(plane, home, opened, then)
+
+
+def test_a_repaired_device_goes_on_with_a_restored_service(
+    access: Access, running: Running, tmp_path: Path, opened: Opened
+):
     with running(access) as fresh:
         plane = fresh.with_tenant()
-        for name in names:
+        for name in LOSSES:
             plane.enrol(tmp_path / name, name)
             plane.deliver(name)
     with copied(access) as older:
         with running(access):
-            for name in names:
-                with Device(tmp_path / name) as device:
-                    send(device, *range(1, 11))
-                    device.receive(lambda _, name=name: runs.append(name))
-                    device.sync()
-                    send(device, 11, 12)
-                lose_pages(tmp_path / name, keeps_counters=name == "events", keeps_first_events=name != "project")
-        with running(database := older if then == "restore" else access):
-            plane = replace(plane, access=database)
-            for name in names:
-                device, before = opened(tmp_path / name), plane.retained(name)
-                [repaired] = [str(each) for each in device.status().conditions]
-                if name == "project":  # Only an enrolment tells a device its projects.
-                    assert (device.status().streams, "device invite --add-key" in repaired) == ([], True)
-                    plane.enrol(tmp_path / name, name, adds_key=True)
-                if then == "recover":
-                    device.recover()
-                sent = send(device, 13)  # Without the counter, this can take a sequence that the service has.
-                if (name, then) == ("counters", "sync"):
-                    assert device.sync().blocked == {PROJECT: "sequence_conflict"}
-                    device.recover()
-                plane.deliver(name)
-                device.receive(lambda _, name=name: runs.append(name))
-                assert (device.sync().pending, problems(device)) == (0, {"database": "database_repaired"})
-                after, numbers = plane.retained(name), [number for number in plane.numbers(name) if number]
-                assert before.items() <= after.items()
-                assert plane.cursor(name) == (len(after), len(after))
-                assert numbers == sorted(set(numbers))
-                assert sent.keys() <= {payload["eventId"] for payload in after.values()}
-                assert plane.states(name) == ["delivered"] * 2
-                assert runs.count(name) == (3 if then == "restore" else 2)
-                assert "A command can run again" in repaired
+            for name in LOSSES:
+                use_and_damage(tmp_path / name)
+        with running(older):
+            for name in LOSSES:
+                require_repaired(replace(plane, access=older), tmp_path / name, opened, "restore")
+
+
+def use_and_damage(home: Path) -> None:
+    """Send events and handle a command. Then cause the loss after which the home is named."""
+    with Device(home) as device:
+        send(device, *range(1, 11))
+        assert device.receive(lambda _: None).handled == 1
+        device.sync()
+        send(device, 11, 12)
+    lose_pages(home, keeps_counters=home.name == "events", keeps_first_events=home.name != "project")
+
+
+def require_repaired(plane: Plane, home: Path, opened: Opened, then: str) -> None:
+    """Assert that a device from `use_and_damage` sends and receives again, and repeats no event."""
+    name, runs = home.name, list[Command]()
+    device, before = opened(home), plane.retained(name)
+    [repaired] = [str(each) for each in device.status().conditions]
+    if name == "project":  # Only an enrolment tells a device its projects.
+        assert (device.status().streams, "device invite --add-key" in repaired) == ([], True)
+        plane.enrol(home, name, adds_key=True)
+    if then == "recover":
+        device.recover()
+    sent = send(device, 13)  # Without the counter, this can take a sequence that the service has.
+    if (name, then) == ("counters", "sync"):
+        assert device.sync().blocked == {PROJECT: "sequence_conflict"}
+        device.recover()
+    plane.deliver(name)
+    device.receive(runs.append)
+    assert (device.sync().pending, problems(device)) == (0, {"database": "database_repaired"})
+    after, numbers = plane.retained(name), [number for number in plane.numbers(name) if number]
+    assert before.items() <= after.items()
+    assert plane.cursor(name) == (len(after), len(after))
+    assert numbers == sorted(set(numbers))
+    assert sent.keys() <= {payload["eventId"] for payload in after.values()}
+    assert plane.states(name) == ["delivered"] * 2
+    assert len(runs) == (2 if then == "restore" else 1)
+    assert "A command can run again" in repaired
 
 
 def lose_pages(home: Path, *, keeps_counters: bool, keeps_first_events: bool) -> None:
@@ -286,7 +325,7 @@ def test_events_no_longer_stored_are_replaced_by_heartbeats(monkeypatch: pytest.
 
 @pytest.mark.parametrize("signs", [True, False])
 def test_a_trial_sends_nothing_to_production(
-    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened, signs: bool
+    service: Plane, second_service: Plane, tmp_path: Path, opened: Opened, signs: bool
 ):
     """Both use the same names. The device took production for the trial at a new address, and sent its history."""
     trial, home = service.with_tenant(signs=signs), tmp_path / "home"
@@ -294,20 +333,16 @@ def test_a_trial_sends_nothing_to_production(
     device = opened(home)
     send(device, 1)
     trial.enrol(home, "sensor", adds_key=True, url=trial.url.replace("127.0.0.1", "localhost"))  # a true move
-    with as_owner(access) as owner:
-        owner.execute("INSERT INTO tenants VALUES (%s)", [trial.tenant])
-        owner.execute("INSERT INTO projects VALUES (%s, %s)", [trial.tenant, PROJECT])
-    with running(access) as other:
-        production = replace(other, tenant=trial.tenant)
-        if signs:
-            production.create_signing_key()
-        init = partial(enrol, Home(home), url=production.url, tenant=trial.tenant, device="sensor")
-        with pytest.raises(DeviceError, match="may not go to another"):
-            init(code=production.invite("sensor"), skip_sync=True)
-        assert device.sync().acknowledged == 1
-        production.enrol(home, "sensor", adds_key=True)
-        opened(home).sync()
-        assert production.retained("sensor") == {}
+    production = add_tenant(second_service, trial.tenant)
+    if signs:
+        production.create_signing_key()
+    init = partial(enrol, Home(home), url=production.url, tenant=trial.tenant, device="sensor")
+    with pytest.raises(DeviceError, match="may not go to another"):
+        init(code=production.invite("sensor"), skip_sync=True)
+    assert device.sync().acknowledged == 1
+    production.enrol(home, "sensor", adds_key=True)
+    opened(home).sync()
+    assert production.retained("sensor") == {}
 
 
 def test_sync_waits_for_the_pause_of_a_project(device: Device, monkeypatch: pytest.MonkeyPatch):
@@ -356,22 +391,18 @@ def test_a_credential_is_recovered_with_the_key_that_a_restored_service_knows(pl
 
 @pytest.mark.parametrize("change", ["name", "tenant", "service"])
 def test_lost_events_are_resent_before_the_home_becomes_another_device(
-    service: Plane, access: Access, running: Running, tmp_path: Path, change: str
+    service: Plane, second_service: Plane, tmp_path: Path, change: str
 ):
     home, elsewhere = tmp_path / "home", service.with_tenant()
-    with as_owner(access) as owner:
-        owner.execute("INSERT INTO tenants VALUES (%s)", [elsewhere.tenant])
-        owner.execute("INSERT INTO projects VALUES (%s, %s)", [elsewhere.tenant, PROJECT])
-    with running(access) as fresh:
-        (plane := replace(fresh, tenant=elsewhere.tenant)).enrol(home, "sensor")
-        with Device(home) as device:
-            send(device, 1, 2)
-            device._store.write("UPDATE events SET state = 'acknowledged'")  # As after a restore of the service.
-        target = {"name": plane, "tenant": service.with_tenant(), "service": elsewhere}[change]
-        target.enrol(home, name := "second" if change == "name" else "sensor")
-        with Device(home) as device:
-            device.sync()
-        assert (plane.numbers("sensor"), target.numbers(name)) == ([1, 2], [])
+    (plane := add_tenant(second_service, elsewhere.tenant)).enrol(home, "sensor")
+    with Device(home) as device:
+        send(device, 1, 2)
+        device._store.write("UPDATE events SET state = 'acknowledged'")  # As after a restore of the service.
+    target = {"name": plane, "tenant": service.with_tenant(), "service": elsewhere}[change]
+    target.enrol(home, name := "second" if change == "name" else "sensor")
+    with Device(home) as device:
+        device.sync()
+    assert (plane.numbers("sensor"), target.numbers(name)) == ([1, 2], [])
 
 
 @pytest.mark.parametrize("signs", [True, False])
@@ -445,42 +476,38 @@ def test_a_backup_from_before_the_enrolment_gets_the_events(
 
 @pytest.mark.parametrize(("change", "is_fleet"), [("url", False), ("url", True), ("signing keys", True)])
 def test_a_tenant_that_was_created_again_gets_the_events_if_the_user_says_so(
-    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened, change: str, is_fleet: bool
+    service: Plane, second_service: Plane, tmp_path: Path, opened: Opened, change: str, is_fleet: bool
 ):
     """The backup is older than the tenant, so the restored service looks like a reinstalled one."""
     (plane := service.with_tenant(signs=change != "url")).enrol(home := tmp_path / "home", "sensor")
-    with as_owner(access) as owner:
-        owner.execute("INSERT INTO tenants VALUES (%s)", [plane.tenant])
-        owner.execute("INSERT INTO projects VALUES (%s, %s)", [plane.tenant, PROJECT])
     sent = send(device := opened(home), 1)
     device.sync()
     sent |= send(device, 2)
-    with running(access) as fresh:
-        restored = replace(fresh, tenant=plane.tenant)
-        if change == "url":
-            set_url(device, "http://127.0.0.1:1")
-        else:
-            set_url(device, restored.url)
-            restored.create_signing_key()
-        fleet = NewFleetCode("kiosks", [PROJECT], 1, expires_in_s=600)
-        code = restored.operate(create_fleet_code, fleet).code if is_fleet else restored.invite("sensor")
-        init = partial(enrol, Home(home), url=restored.url, tenant=plane.tenant, device="sensor", code=code)
-        if change == "url" and is_fleet:
+    restored = add_tenant(second_service, plane.tenant)
+    if change == "url":
+        set_url(device, "http://127.0.0.1:1")
+    else:
+        set_url(device, restored.url)
+        restored.create_signing_key()
+    fleet = NewFleetCode("kiosks", [PROJECT], 1, expires_in_s=600)
+    code = restored.operate(create_fleet_code, fleet).code if is_fleet else restored.invite("sensor")
+    init = partial(enrol, Home(home), url=restored.url, tenant=plane.tenant, device="sensor", code=code)
+    if change == "url" and is_fleet:
+        init()
+        assert device.status().identity.url != restored.url
+    else:
+        for skip_sync in (False, True):
+            with pytest.raises(DeviceError, match="--restored.*A fleet code" if is_fleet else "--restored"):
+                init(skip_sync=skip_sync)
+        with Home(home).lock("receiving"), pytest.raises(DeviceError, match="--restored"):
             init()
-            assert device.status().identity.url != restored.url
-        else:
-            for skip_sync in (False, True):
-                with pytest.raises(DeviceError, match="--restored.*A fleet code" if is_fleet else "--restored"):
-                    init(skip_sync=skip_sync)
-            with Home(home).lock("receiving"), pytest.raises(DeviceError, match="--restored"):
-                init()
-            assert "--restored" in str(device.status().conditions)
-        for other in ({"tenant": "other"}, {"device": "other"}):
-            with pytest.raises(DeviceError, match="needs a home that is enrolled as"):
-                init(restored=True, **other)
-        init(restored=True)
-        device.sync()
-        require_once(restored, device, "sensor", sent)
+        assert "--restored" in str(device.status().conditions)
+    for other in ({"tenant": "other"}, {"device": "other"}):
+        with pytest.raises(DeviceError, match="needs a home that is enrolled as"):
+            init(restored=True, **other)
+    init(restored=True)
+    device.sync()
+    require_once(restored, device, "sensor", sent)
 
 
 def test_a_fleet_code_enrols_a_device_again_only_if_the_service_has_lost_it(

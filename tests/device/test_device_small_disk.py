@@ -304,9 +304,7 @@ def test_a_repair_needs_little_more_room_than_the_database(
             assert "database_repaired" in [each.code for each in device.status().conditions]
 
 
-def test_a_brief_read_fault_does_not_stop_a_disk_full_of_pending_events(
-    plane: Plane, small_home: Path | None, tmp_path: Path
-):
+def test_a_brief_read_fault_does_not_stop_a_disk_full_of_pending_events(plane: Plane, small_home: Path | None):
     """Regression: the intact database waited for a repair that had no room."""
     if not small_home:
         return
@@ -316,7 +314,7 @@ def test_a_brief_read_fault_does_not_stop_a_disk_full_of_pending_events(
 with Device(home) as device:
     print(len(device.outbox.entries("pending")), os.system("test -z $BAD_BLOCKS"))"""
     with Device(small_home) as other:
-        environment = with_bad_blocks(tmp_path, small_home / "device.db", range(100, 200))
+        environment = with_bad_blocks(small_home / "device.db", range(100, 200))
         assert run_program(small_home, code, env=environment).split() == [str(count), "0"]
         assert not list(small_home.glob("damaged*"))
         assert other.sync().acknowledged == count
@@ -324,7 +322,7 @@ with Device(home) as device:
 
 @pytest.mark.parametrize("is_full", [False, True])
 def test_one_failed_read_while_connecting_starts_no_repair_that_cannot_fit(
-    plane: Plane, small_home: Path | None, tmp_path: Path, *, is_full: bool
+    plane: Plane, small_home: Path | None, *, is_full: bool
 ):
     if not small_home:
         return
@@ -338,7 +336,7 @@ def test_one_failed_read_while_connecting_starts_no_repair_that_cannot_fit(
         Device(home)
         sys.exit()
     assert not os.wait()[1]"""
-    run_program(small_home, code, env=with_failing_calls(tmp_path, "pread64", "device.db"))
+    run_program(small_home, code, env=with_failing_calls("pread64", "device.db"))
     assert Device.inspect(small_home).streams[0].pending == count
 
 

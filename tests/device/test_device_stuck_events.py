@@ -15,13 +15,12 @@ from typing import Any
 import pytest
 from hostile import answer, between, forward, listening, problem
 from intercepting import BATCH, PAGE, refusing, sync_repeatedly, through
-from plane import Opened, Plane, beat, send, set_url
+from plane import WINDOW, Opened, Plane, beat, send, set_url, set_window
 
 from postseal.device import Device, Event, Unreachable, batches, http, sender, sync
 from postseal.device.identity import read_identity
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.errors import OutboxFull
-from postseal.ingest import commit
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -53,13 +52,14 @@ def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
     assert device.status().conditions == []
 
 
+@pytest.mark.usefixtures("small_window")
 def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, device: Device):
     """An operator can resend it."""
     send(device, 1, idempotency_key=LONG_KEY)
-    device.send_all([Event("heartbeat", beat(number)) for number in range(2, 1_060)])
+    device.send_all([Event("heartbeat", beat(number)) for number in range(2, WINDOW + 10)])
     with through(device, plane, lambda body: answer("413 X", PAGE) if b"a2tra2tra2tr" in body else None):
         device.sync()
-    assert plane.cursor("sensor") == (1_059, 1_059)
+    assert plane.cursor("sensor") == (WINDOW + 9,) * 2
     [rejected] = device.outbox.entries("rejected")
     assert (rejected.reason, rejected.data["uptimeMs"]) == ("body_too_large", 1)
     assert "status 413" in str(rejected.detail)
@@ -72,20 +72,23 @@ def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, de
     [(answer("500 X", PAGE), "status 500"), (answer("408 X", problem("request_timeout")), "timeout.*lower MTU")],
     ids=["gateway", "slow link"],
 )
+@pytest.mark.usefixtures("small_window")
 def test_a_short_fault_rejects_nothing_although_the_window_is_full(
     plane: Plane, device: Device, response: bytes, cause: str
 ):
     """Regression: a gateway's disk was full for seconds, and large events were rejected."""
-    device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * 1_030])
+    device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * (WINDOW + 6)])
     with through(device, plane, lambda body: response if b"eHh4eHh4eHh4" in body else None):
         with pytest.raises(Unreachable, match=f"event 1 of apollo is not acknowledged: .*{cause}"):
             device.sync(retry_for_s=0)
+        assert plane.cursor("sensor") == (0, WINDOW)
         assert re.search(cause, str(device.status().conditions))
     device.sync()
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
 
 
-@pytest.mark.parametrize("later", [2, 1_030], ids=["few events", "full window"])
+@pytest.mark.parametrize("later", [2, WINDOW + 6], ids=["few events", "full window"])
+@pytest.mark.usefixtures("small_window")
 def test_two_short_faults_far_apart_reject_nothing(plane: Plane, home: Path, opened: Opened, later: int):
     """Regression: the time without a sync counted as time in which the event did not get through."""
     opened(home).send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * later])
@@ -100,10 +103,11 @@ def test_two_short_faults_far_apart_reject_nothing(plane: Plane, home: Path, ope
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
 
 
+@pytest.mark.usefixtures("small_window")
 def test_the_events_that_keep_the_window_full_take_turns_with_one_upload_per_attempt(plane: Plane, device: Device):
     """Regression: more uploads were costly on a metered link. Retrying only the first event cost an hour for each."""
     device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * 10] * 2)
-    device.send_all([Event("heartbeat", beat(1))] * 1_010)
+    device.send_all([Event("heartbeat", beat(1))] * (WINDOW - 14))
     uploads: list[bytes] = []
 
     def refuse(body: bytes) -> bytes | None:
@@ -301,8 +305,7 @@ def test_events_pass_a_long_series_that_a_firewall_refuses(
     window: int,
 ):
     """Regression: each attempt probed only the next event of the series."""
-    decide = commit.decide
-    monkeypatch.setattr(commit, "decide", lambda cursor, **facts: decide(cursor, **facts | {"window": window}))
+    set_window(monkeypatch, window)
     device = opened(home)
     device.send_all([*[Event("heartbeat", beat(7))] * 40, *[Event("heartbeat", beat(10))] * (good - 1)])
     send(device, 10, idempotency_key=last_key)

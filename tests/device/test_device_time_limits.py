@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from plane import Plane, beat, set_url
+from plane import WINDOW, Plane, beat, set_url
 
 from postseal.device import Device, Event, Unreachable, batches, connection, http, sender, sync
 from postseal.device.events import PendingEvent
@@ -84,8 +84,11 @@ def reasons(device: Device) -> list[str | None]:
 
 
 @pytest.mark.parametrize(
-    ("later", "has_room"), [(1_030, True), (1_030, False), (2, True)], ids=["full window", "small disk", "few events"]
+    ("later", "has_room"),
+    [(WINDOW + 6, True), (WINDOW + 6, False), (2, True)],
+    ids=["full window", "small disk", "few events"],
 )
+@pytest.mark.usefixtures("small_window")
 def test_the_losses_of_several_processes_reject_an_event_after_an_hour(
     plane: Plane, device: Device, cron: Cron, *, later: int, has_room: bool
 ):

@@ -314,7 +314,7 @@ for _ in range(2):
     except HomeUnusable as error:
         print(error.problem)
     time.monotonic = lambda read=time.monotonic: read() + 601"""
-    output = run_program(home, program, env=with_bad_blocks(home.parent, home / "results", blocks))
+    output = run_program(home, program, env=with_bad_blocks(home / "results", blocks))
     assert output.splitlines() == [f"{home / 'results'} cannot be read, so a command could run twice"]
     assert [condition.code for condition in device.status().conditions] == ["result_damaged"]
     device.sync()
@@ -338,7 +338,7 @@ for _ in range(2):
     except HomeUnusable as error:
         print(error.problem)
     time.monotonic = lambda read=time.monotonic: read() + 601"""
-    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "results", range(128)))
+    output = run_program(home, code, env=with_bad_blocks(home / "results", range(128)))
     assert output.splitlines() == [f"{home / 'results'} cannot be read, so a command could run twice", "1"]
 
 
