@@ -4,10 +4,12 @@ import asyncio
 import json
 import subprocess
 import sys
+import time
 import tracemalloc
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -23,6 +25,7 @@ from fleet import as_owner, enrol, issue
 from postseal import limits
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Connection, Database, Part, Shares
+from postseal.errors import Refused
 from postseal.http.app import App
 from postseal.http.request import Request
 from postseal.http.routing import decode_body
@@ -34,7 +37,7 @@ from postseal.service.status import Readiness
 from postseal.settings import Settings
 from postseal.tasks import Waiters
 from postseal.wire.envelope import canonical_json
-from postseal.wire.payload import MAX_VALUE_BYTES, CommandResult, describe_excess
+from postseal.wire.payload import MAX_VALUE_BYTES, CommandResult, describe_excess, parse_payload
 from until import WAIT_LIMIT_S, until_async, waits_for_lock
 
 STALLED_LOG = """
@@ -323,6 +326,37 @@ def test_a_repeated_member_of_a_large_body_is_validated_once() -> None:
     """A list of the permitted length could be repeated 26 times."""
     raw = b'{"role":"sender",' + b'"projects":["!"],' * 1000 + b'"projects":["apollo"]}'
     assert decode_body(raw, NewCredential) == NewCredential("sender", ["apollo"])
+
+
+@pytest.mark.parametrize(
+    ("decode", "frame", "item"),
+    [
+        (partial(decode_body, schema=NewCredential), b"{%b}", b'"projects":%b'),
+        (partial(decode_body, schema=dict[str, Any]), b'{"values":[%b]}', b"%b"),
+        (parse_payload, b'{"data":{"kind":"acme.series","values":[%b]}}', b"%b"),
+        (parse_payload, b'{"data":{"kind":"command-result","value":{"values":[%b]}}}', b"%b"),
+    ],
+    ids=["repeated member", "data", "event", "result"],
+)
+def test_huge_numbers_cost_about_as_much_as_others(
+    decode: Callable[[bytes], object], frame: bytes, item: bytes
+) -> None:
+    """Regression: a megabyte of `1e308` stopped the event loop for two seconds."""
+
+    def measure_cpu_s(number: bytes) -> float:
+        raw, began_s = frame % b",".join([item % number] * 5000), time.thread_time()
+        with suppress(Refused):
+            decode(raw)
+        return time.thread_time() - began_s
+
+    huge_s, usual_s = (min(measure_cpu_s(number) for _ in range(5)) for number in (b"1e308", b"1e280"))
+    assert huge_s <= 5 * usual_s + 0.001
+
+
+def test_a_number_beyond_the_doubles_is_refused() -> None:
+    """Infinity would later be encoded as null."""
+    with pytest.raises(Refused):
+        decode_body(b'{"value":1e999}', dict[str, Any])
 
 
 @pytest.mark.parametrize("number", [1.0, -0.0, 1.05, 1e15, 1e16, 1e-7, 1.2345678901234e16, -1.2345678901234568e17])

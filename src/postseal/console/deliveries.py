@@ -8,7 +8,6 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Annotated, Any, Final, Literal, LiteralString
 
-import msgspec
 from msgspec import Meta, Struct
 
 from postseal.console.rendering import redirect
@@ -23,7 +22,7 @@ from postseal.feed.events import read_stored
 from postseal.http.responses import Response
 from postseal.registry.operation import EPOCH, Id, Request
 from postseal.rules.delivery import Code
-from postseal.wire.envelope import MAX_INTEGER
+from postseal.wire.envelope import MAX_INTEGER, decode_json
 
 MAX_SCANNED = 2_000
 """Deliveries that one page or one count examines. The count of pending deliveries examines destinations instead."""
@@ -237,6 +236,6 @@ async def _read_data(visit: Visit, delivery: DeliveryDetails) -> Any:
 
     async def read_payload(connection: Connection) -> Any:
         [row] = await read_stored(connection, tenant, [(delivery.stream, delivery.sequence)])
-        return row.payload and msgspec.json.decode(row.payload)["data"]
+        return row.payload and decode_json(row.payload)["data"]
 
     return visit.redact(await visit.read_payloads(read_payload), "data")

@@ -33,6 +33,7 @@ from postseal.registry.operation import (
     parse_time,
     render,
 )
+from postseal.wire.envelope import decode_json
 
 DESTRUCTIVE: Final = {
     "cancel",
@@ -88,7 +89,7 @@ def _parse_number(text: str) -> int | str:
 
 def _parse_json(text: str) -> Any:
     try:
-        return msgspec.json.decode(text)
+        return decode_json(text)
     except (ValueError, RecursionError):
         raise ValueError('expected JSON, such as {"job": 5}') from None
 

@@ -35,6 +35,7 @@ from postseal.registry.operation import (
     doc,
     operation,
 )
+from postseal.wire.envelope import decode_json
 from postseal.wire.payload import MAX_VALUE_BYTES
 
 PATH: Final = "/v1/admin/projects/{project}/commands"
@@ -177,7 +178,7 @@ def _describe(row: _Row) -> Command:
         command.code = "result_expired"
     if row.result is not None:
         with suppress(ValueError):  # A device can use a result's idempotency key for an event of another kind.
-            result = msgspec.json.decode(row.result, type=_ResultEvent).data
+            result = decode_json(row.result, _ResultEvent).data
             command.state, command.code, command.text = result.status, result.code, result.text or None
             command.value = result.value or None
     return command

@@ -39,7 +39,7 @@ from postseal.registry.operation import (
 )
 from postseal.rules.delivery import ADVICE, MAX_TRIES, Code
 from postseal.settings import MAX_ATTEMPTS
-from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json
+from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, decode_json
 from postseal.wire.payload import IDEMPOTENCY_KEY, describe_excess
 
 MAX_ATTEMPTS_SHOWN = 100
@@ -83,7 +83,7 @@ class DestinationName(Request):
 def parse_data(text: str) -> dict[str, Any]:
     """Parse a JSON object from the command line. Raises ValueError."""
     try:
-        return msgspec.json.decode(text, type=dict[str, Any])
+        return decode_json(text, dict[str, Any])
     except (ValueError, RecursionError):
         raise ValueError('expected a JSON object, such as {"kind":"acknowledgement",…}') from None
 

@@ -52,7 +52,16 @@ from postseal.registry.signing_keys import PemFolder, SigningFailed, SigningKeys
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS, Settings
 from postseal.wire import ed25519
-from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, PAYLOAD_TYPE, Envelope, canonical_json, pae, unwrap
+from postseal.wire.envelope import (
+    MAX_INTEGER,
+    MAX_PAYLOAD_BYTES,
+    PAYLOAD_TYPE,
+    Envelope,
+    canonical_json,
+    decode_json,
+    pae,
+    unwrap,
+)
 from postseal.wire.payload import (
     ID,
     IDEMPOTENCY_KEY,
@@ -470,7 +479,7 @@ class _Batch:
         for number, group in groupby(waiting, key=lambda target: target.number):
             targets = list(group)
             account, encoded, accepted_ms = await broadcast_queue.read_request(connection, self.tenant, number)
-            request = msgspec.json.decode(encoded, type=DeliveryRequest)
+            request = decode_json(encoded, DeliveryRequest)
             # The data was validated at acceptance. A schema that has changed since then must not drop the command.
             kind = request.data["kind"]
             self.kinds = {kind: Kind(kind, {}, lambda _data: None)}

@@ -19,7 +19,6 @@ from functools import partial
 from typing import Any, Final, LiteralString
 from uuid import UUID
 
-import msgspec
 import psycopg
 import structlog
 from msgspec import Struct
@@ -37,6 +36,7 @@ from postseal.limits import Cache, pause_if_busy
 from postseal.logs import cause_of, logging_errors
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode, gives_up
 from postseal.tasks import wait_until_set
+from postseal.wire.envelope import decode_json
 from postseal.wire.payload import describe_excess, describe_reserved
 
 CONCURRENCY: Final = 2
@@ -67,7 +67,6 @@ BATCH_BYTES: Final = 1024 * 1024
 MAX_DETAIL_CHARACTERS: Final = 500
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.relay")
-_DATA = msgspec.json.Decoder(dict[str, Any])
 
 
 class WaitingIntent(Struct, frozen=True, gc=False):
@@ -360,7 +359,7 @@ class Relay:
                 break
             await pause_if_busy(tenant)
             try:
-                data = _DATA.decode(intent.data)
+                data = decode_json(intent.data, dict[str, Any])
             except (ValueError, RecursionError):
                 data, problem = {}, "data is not a valid JSON object"
             else:

@@ -44,6 +44,7 @@ from postseal.registry.operation import (
 )
 from postseal.service.compose import Service
 from postseal.tasks import Waiter
+from postseal.wire.envelope import decode_json
 
 JSON: Final = "application/json"
 SCHEMAS: Final = "#/components/schemas/"
@@ -286,19 +287,14 @@ def json_response(document: Struct | None, status: int = 200) -> Response:
 
 
 @cache
-def _decoder(schema: Any) -> msgspec.json.Decoder[Any]:
-    return msgspec.json.Decoder(schema)
-
-
-@cache
 def _outline_decoder(schema: type[Struct]) -> msgspec.json.Decoder[Any]:
     """Build a decoder that checks only the names of members and the lengths of lists, and keeps values as raw JSON."""
     members: list[tuple[str, Any, Any]] = []
     for each in fields_of(schema).values():
         annotation: Any = msgspec.Raw
-        if isinstance(each.type, ListType):  # The second pass reports a value of another type.
+        if isinstance(each.type, ListType):
             items: Any = Annotated[list[msgspec.Raw], Meta(max_length=each.type.max_length)]
-            annotation = items | dict[str, msgspec.Raw] | str | float | bool | None
+            annotation = items | None if each.default is None else items
         members.append((each.name, annotation, msgspec.field(name=each.json_name, default=UNSET)))
     is_closed = schema.__struct_config__.forbid_unknown_fields
     return msgspec.json.Decoder(msgspec.defstruct("Outline", members, forbid_unknown_fields=is_closed))
@@ -311,7 +307,7 @@ def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
         # and every occurrence of a repeated member.
         if len(raw) > MAX_BODY_BYTES and isinstance(schema, msgspec.StructMeta):
             raw = msgspec.json.encode(_outline_decoder(schema).decode(raw))
-        return _decoder(schema).decode(raw)
+        return decode_json(raw, schema)
     except msgspec.ValidationError as error:
         raise Refused(Reason.REQUEST_INVALID, broken_rule(error, schema, name)) from None
     except (ValueError, RecursionError):

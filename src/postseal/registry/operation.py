@@ -47,7 +47,7 @@ from postseal.limits import pause_if_busy, share_of
 from postseal.registry import OPERATION_MODULES
 from postseal.sensitive import SENSITIVE
 from postseal.settings import Settings
-from postseal.wire.envelope import KEYID
+from postseal.wire.envelope import KEYID, decode_json
 from postseal.wire.payload import ID
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -535,7 +535,7 @@ View = str | Document | Table | list["View"]
 
 def document_of(value: Struct | None) -> Document:
     """Convert a request or a result to its JSON form."""
-    return msgspec.json.decode(msgspec.json.encode(value)) or {}
+    return decode_json(msgspec.json.encode(value)) or {}
 
 
 def render(template: str | Callable[[Document], View], document: Document) -> View:
@@ -661,7 +661,7 @@ class Operation(Generic[In, Out]):
     def validate(self, request: In) -> In:
         """Check the constraints of all fields. Raises `request_invalid`, which never repeats a value."""
         try:
-            request = msgspec.json.decode(msgspec.json.encode(request), type=self.request_type)
+            request = decode_json(msgspec.json.encode(request), self.request_type)
         except msgspec.ValidationError as error:
             raise AdminError(Reason.REQUEST_INVALID, broken_rule(error, self.request_type)) from None
         except RecursionError:

@@ -15,7 +15,8 @@ import hashlib
 import math
 import re
 from decimal import Decimal
-from typing import cast
+from functools import cache
+from typing import Any, cast
 
 import msgspec
 
@@ -155,6 +156,25 @@ def _from_base64(member: str, text: str) -> bytes:
 
 def _malformed(detail: str) -> Refused:
     return Refused(Reason.ENVELOPE_MALFORMED, detail)
+
+
+def decode_json(raw: bytes | str, schema: Any = Any) -> Any:
+    """Decode JSON in which a caller has chosen untyped values. Raises like `msgspec.json.decode`.
+
+    msgspec alone takes a hundred times longer for a number such as 1e308 than for others, and would stall the process.
+    """
+    return _decoder(schema).decode(raw)
+
+
+@cache
+def _decoder(schema: Any) -> msgspec.json.Decoder[Any]:
+    return msgspec.json.Decoder(schema, float_hook=_parse_finite)
+
+
+def _parse_finite(text: str) -> float:
+    if math.isinf(number := float(text)):
+        raise ValueError("Number out of range")
+    return number
 
 
 def canonical_json(value: object) -> bytes:

@@ -258,13 +258,17 @@ class _EventIdClaim(Struct, rename="camel"):
 
 
 # float() accepts numbers that are too large for msgspec. They are valid JSON, so a later check must refuse them.
+# It also avoids msgspec's slow numbers, and costs less than `decode_json`.
 _CLAIMS = msgspec.json.Decoder(dict[str, Any], float_hook=float)
 _KIND = msgspec.json.Decoder(_NamedKind)
 _EVENT_ID = msgspec.json.Decoder(_EventIdClaim)
-_DATA = msgspec.json.Decoder[Data](Data)
-_CUSTOM_DATA = msgspec.json.Decoder(dict[str, Any])
-_PAYLOAD = msgspec.json.Decoder(Payload)
-_CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload)
+_DATA = msgspec.json.Decoder[Data](Data, float_hook=float)
+_CUSTOM_DATA = msgspec.json.Decoder(dict[str, Any], float_hook=float)
+_PAYLOAD = msgspec.json.Decoder(Payload, float_hook=float)
+_CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload, float_hook=float)
+# A series of ordinary numbers decodes three times as fast without float(). Only long exponents are slow then.
+_SERIES_PAYLOAD = msgspec.json.Decoder(CustomPayload)
+_LONG_EXPONENT = re.compile(rb"e[-+]?[0-9]{3,}+[\s,\]}]")
 
 
 @dataclass(slots=True)
@@ -422,7 +426,8 @@ def _decode(payload: bytes) -> Payload | CustomPayload:
     try:
         return _PAYLOAD.decode(payload)
     except msgspec.ValidationError:
-        opened = _CUSTOM_PAYLOAD.decode(payload)
+        is_series = payload.count(b",") > _MANY_VALUES and not _LONG_EXPONENT.search(payload.lower())
+        opened = (_SERIES_PAYLOAD if is_series else _CUSTOM_PAYLOAD).decode(payload)
         kind = opened.data.get("kind")
         if not isinstance(kind, str) or kind in BUILT_IN_KINDS or not ID.fullmatch(kind):
             raise
