@@ -560,6 +560,12 @@ def test_a_bulk_change_warns_of_projects_that_the_credential_lacks(
     assert remote(*command.split(), tenant, "apollo").err == ""
 
 
+def test_a_refused_media_type_points_to_a_proxy(cli: Cli, url: str, tenant: str) -> None:
+    with listening(between(url, lambda request: forward(url, request.replace(b"/json", b"/text")))) as port:
+        why = cli("dead-letter", "dismiss", tenant, "--all", "--yes", "--url", f"http://127.0.0.1:{port}").why
+    assert "application/json. Look for a proxy that changes Content-Type" in why
+
+
 def test_a_bulk_change_that_a_move_ends_may_be_partly_done(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
     fenced = problem("unavailable", retryable=True, detail="another release's wording", tenantFenced=True)

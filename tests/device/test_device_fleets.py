@@ -159,7 +159,7 @@ def test_a_wrong_fleet_code_costs_one_request_per_attempt(
     exchange, methods = HttpClient._exchange, list[str]()
     monkeypatch.setattr(HttpClient, "_exchange", lambda *args: methods.append(args[1]) or exchange(*args))
     for _ in range(2):
-        with pytest.raises(NotEnrolled, match="the fleet code is wrong"):
+        with pytest.raises(NotEnrolled, match=r"the fleet code is wrong.*not for the tenant"):
             enrol_unnamed(plane, tmp_path / "home", "psf_" + "A" * 43)
     assert methods == ["POST", "POST"]
 

@@ -318,6 +318,15 @@ async def test_the_alert_for_a_gone_destination_says_to_enable_it(watched: Watch
     assert alert.detail.endswith("then run `postseal destination enable`")
 
 
+async def test_the_alert_for_a_failing_destination_says_how_to_end_the_backoff(watched: Watched, access: Access):
+    watched.watch("destination_failing")
+    new_destination(access)
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
+    await watched.evaluate("UPDATE destination_health SET failing_since = now(), last_code = 'status_429'", WAIT)
+    [alert] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    assert alert.detail.endswith("then run `postseal delivery send-now`")
+
+
 async def test_an_incident_fires_and_ends_although_the_clock_was_set_back(watched: Watched):
     watched.watch("device_silent")
     set_back = "UPDATE incidents SET changed_at = now() + interval '1 day'"

@@ -242,6 +242,8 @@ def _advise_after_last_attempt(method: str, advice: str, doubt: str) -> str:
 def _refusal(reason: str, detail: str, doubt: str) -> Refused:
     if reason == Reason.UNAUTHENTICATED:
         detail += ". If the credential is valid, look for a proxy that removes that header"
+    elif reason == Reason.UNSUPPORTED_MEDIA_TYPE:
+        detail += " Look for a proxy that changes Content-Type or Content-Encoding."
     if doubt:
         detail = f"{detail.rstrip('.')}. An earlier attempt has an unknown outcome. {doubt}"
     try:

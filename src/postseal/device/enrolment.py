@@ -563,13 +563,14 @@ def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is
             f" {invite}, and use that code. If the service should not know this device yet, check"
             f" `postseal fleet-code list`. {NEW_NAME}",
         )
+    bad_code = f"the fleet code is wrong, expired, revoked, used up or not for the tenant {tenant}"
     if device == _generate_name(key):
         return CodeRefused(
-            "the fleet code is wrong, expired, revoked or used up, or this home has tried it too often",
+            f"{bad_code}, or this home has tried it too often",
             "Ask an operator for a new code. `postseal fleet-code list` shows the state of each code.",
         )
     return CodeRefused(
-        f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",
+        f"the name {device} is taken or invalid, or {bad_code}",
         f"If an earlier attempt or installation on this machine may have taken the name, {invite}, and use that code."
         " Otherwise choose a name that no device or destination has, or ask an operator to check"
         " `postseal fleet-code list`.",

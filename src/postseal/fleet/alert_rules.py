@@ -120,8 +120,8 @@ WHERE d.tenant = %(tenant)s AND d.mode = 'push'
 """
 DESTINATION_FAILS: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
-       concat('fails with ', h.last_code, ': check the receiver with `postseal destination test`',
-              CASE WHEN d.disabled_reason = 'gone' THEN ', then run `postseal destination enable`' END)
+       concat('fails with ', h.last_code, ': check the receiver with `postseal destination test`, then run `postseal ',
+              CASE WHEN d.disabled_reason = 'gone' THEN 'destination enable`' ELSE 'delivery send-now`' END)
 {PUSH_DESTINATIONS}
   AND (d.disabled_reason = 'gone' OR (d.disabled_at IS NULL AND {FAILING}))
 """
