@@ -27,6 +27,7 @@ from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Connection, Database, Part, Shares
 from postseal.errors import Refused
 from postseal.http.app import App
+from postseal.http.delivery import NewBroadcast
 from postseal.http.request import Request
 from postseal.http.routing import decode_body
 from postseal.registry import audit, kind_schemas
@@ -351,6 +352,11 @@ def test_huge_numbers_cost_about_as_much_as_others(
 
     huge_s, usual_s = (min(measure_cpu_s(number) for _ in range(5)) for number in (b"1e308", b"1e280"))
     assert huge_s <= 5 * usual_s + 0.001
+
+
+def test_a_large_broadcast_can_go_to_all_devices() -> None:
+    raw = b'{"devices":"all","kind":"acme.note","data":{"text":"%b"}}' % (b"x" * 20_000)
+    assert decode_body(raw, NewBroadcast).devices == "all"
 
 
 def test_a_number_beyond_the_doubles_is_refused() -> None:

@@ -294,7 +294,8 @@ def _outline_decoder(schema: type[Struct]) -> msgspec.json.Decoder[Any]:
         annotation: Any = msgspec.Raw
         if isinstance(each.type, ListType):
             items: Any = Annotated[list[msgspec.Raw], Meta(max_length=each.type.max_length)]
-            annotation = items | None if each.default is None else items
+            # The second pass checks a value of another type. Floats fail here, because some convert slowly.
+            annotation = items | dict[str, msgspec.Raw] | str | int | bool | None
         members.append((each.name, annotation, msgspec.field(name=each.json_name, default=UNSET)))
     is_closed = schema.__struct_config__.forbid_unknown_fields
     return msgspec.json.Decoder(msgspec.defstruct("Outline", members, forbid_unknown_fields=is_closed))
