@@ -32,6 +32,10 @@ TIME_SLICE_S = 0.005
 MAX_DEBT_S = 1.0
 CONTENDED_S = 0.02
 """Busy tenants pause this long after a step of a non-busy tenant, which will probably run again after a query."""
+ALONE_AFTER_S = 1.0
+"""A tenant is alone if no other tenant has had a light step for this long."""
+ALONE_SLICES = 8
+"""A tenant that is alone may owe this many time slices before its new requests queue."""
 PAUSE_S = 0.001
 MAX_WAIT_S = 5.0
 """A request that has waited this long for its turn is `unavailable`."""
@@ -54,6 +58,10 @@ class FairSemaphore:
         self._limit = limit
         self._permits = asyncio.Semaphore(limit)
         self._caller_queues = WeakValueDictionary[str, asyncio.Semaphore]()  # kept alive by waiters
+
+    def locked(self) -> bool:
+        """Whether a new caller would have to wait."""
+        return self._permits.locked()
 
     async def __aenter__(self) -> bool:
         """Take a permit, and return whether there was a wait."""
@@ -115,7 +123,7 @@ class LoopShare:
 
     async def begin(self) -> bool:
         """Wait for a new request's turn, and return whether there was a wait. Raises Unavailable."""
-        if not self.charge():
+        if not self.charge() or self._may_burst():
             return False
         give_up_s = time.monotonic() + MAX_WAIT_S
         async with self._beginning:
@@ -124,6 +132,18 @@ class LoopShare:
                 raise Unavailable(problem, is_excess=True)
             await self.pause_if_busy()
         return True
+
+    def _may_burst(self) -> bool:
+        """Whether a busy tenant's request may begin at once, because the debt is small and nobody else is waiting.
+
+        Each group commit brings a burst of new requests, and queueing them would cost a tenth of the ingest rate.
+        """
+        now_s = time.monotonic()
+        return (
+            self._repaid_at_s - now_s <= ALONE_SLICES * TIME_SLICE_S
+            and now_s - _steps.last_light_s(except_of=self._tenant) >= ALONE_AFTER_S
+            and not (self._beginning.locked() or self._continuing.locked() or self._resuming.locked())
+        )
 
     async def pause_if_busy(self) -> None:
         """Await this between parts of CPU-bound work. Running requests resume before the tenant's new ones begin.

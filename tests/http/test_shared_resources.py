@@ -64,6 +64,7 @@ def test_an_unread_log_drops_lines_and_counts_them() -> None:
 def test_requests_that_waited_too_long_for_their_turn_are_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     project = Project.create(site)
     monkeypatch.setattr(limits.LoopShare, "charge", lambda _share: True)
+    monkeypatch.setattr(limits.LoopShare, "_may_burst", lambda _share: False)
     monkeypatch.setattr(limits, "MAX_WAIT_S", -1.0)
     assert "processor time" in project.get("events").document["detail"]
 
@@ -108,10 +109,25 @@ async def work(clock: Clock, tenant: str, step_s: float, steps: int = 1) -> floa
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("step_s", [0.001, 0.009, 0.03])
-async def test_a_flood_delays_a_neighbour_by_few_steps(clock: Clock, step_s: float) -> None:
+@pytest.mark.parametrize(("idle_s", "max_delay_s"), [(0.5, 0.02), (2.0, 0.055)], ids=["active", "idle"])
+async def test_a_flood_delays_a_neighbour_by_few_steps(
+    clock: Clock, step_s: float, idle_s: float, max_delay_s: float
+) -> None:
     busy, other = uuid4().hex, uuid4().hex
-    *_, ended_s = await asyncio.gather(*(work(clock, busy, step_s) for _ in range(50)), work(clock, other, 0, steps=10))
-    assert ended_s <= 0.02 + step_s
+    await work(clock, other, 0)
+    clock.now_s = idle_s
+    *_, ended_s = await asyncio.gather(*(work(clock, busy, step_s) for _ in range(99)), work(clock, other, 0, steps=10))
+    assert ended_s - idle_s <= max_delay_s + step_s
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_a_lone_tenants_burst_queues_only_behind_its_paused_work(clock: Clock, is_paused: bool) -> None:
+    tenant = uuid4().hex
+    await work(clock, tenant, 0.03)
+    share = limits.share_of(tenant)
+    _, has_queued = await asyncio.gather(share.pause_if_busy() if is_paused else asyncio.sleep(0), share.begin())
+    assert has_queued == is_paused
 
 
 @pytest.mark.anyio
