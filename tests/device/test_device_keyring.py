@@ -23,6 +23,7 @@ from postseal.device.identity import KEYRING_SERVICE, KeyStore, read_identity
 from postseal.device.repair import list_losses
 from postseal.device.results import Result
 from postseal.device.store import Store
+from postseal.device.sync import _abandon
 from postseal.errors import KeyUnusable, Reason, Refused
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from until import WAIT_LIMIT_S, until
@@ -429,6 +430,24 @@ def frozen(kept_home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(keyring, "get_password", wait)
     yield SimpleNamespace(waiting=waiting, thaw=thaw)
     thaw()
+
+
+def test_a_stopped_sync_names_the_keyring_that_its_upload_waits_for(
+    kept_home: Path, opened: Opened, frozen: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+):
+    """The first Ctrl-C ends the sync, and the second one ends the wait for the upload's thread."""
+
+    def interrupt(*_: object) -> None:
+        until(lambda: frozen.waiting)
+        raise KeyboardInterrupt
+
+    device = opened(kept_home)
+    upload = threading.Thread(target=device.rotate_key)
+    job = Mock(thread=upload, http=Mock(close=interrupt))
+    monkeypatch.setattr(device, "_sync_now", lambda *_: upload.start() or _abandon([job]))
+    with pytest.raises(KeyboardInterrupt):
+        device.sync()
+    assert "waited for the system's keyring" in str(Home(kept_home).conditions.current())
 
 
 def test_a_run_that_is_stopped_elsewhere_does_not_blame_the_keyring(

@@ -26,7 +26,7 @@ from postseal.device.batches import Pause
 from postseal.device.database import Unrepairable
 from postseal.device.home import Home, stamp
 from postseal.device.http import Backoff, HttpClient, upkeep_pause_s
-from postseal.device.identity import KeyStore, Kinds, Renewer
+from postseal.device.identity import KEYRING_INTERRUPTED, KeyStore, Kinds, Renewer, is_waiting_for_keyring
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.sender import BLOCKED, Job, Sender, SyncReport, explain_blocked, fetch_stream
 from postseal.device.store import Store, retry_repaired
@@ -57,13 +57,18 @@ def _abandon(jobs: Collection[Job]) -> None:
     for job in jobs:
         job.stop.set()
     deadline_s = time.monotonic() + POLL_S  # A response that is on its way saves a second transfer.
-    for job in jobs:
-        if job.thread:
-            job.thread.join(deadline_s - time.monotonic())
-        job.http.close()
-        while job.thread and job.thread.is_alive() and not job.http.connection.is_connecting:
-            job.http.abort()  # The thread may have a new socket by now.
-            job.thread.join(POLL_S)
+    try:
+        for job in jobs:
+            if job.thread:
+                job.thread.join(deadline_s - time.monotonic())
+            job.http.close()
+            while job.thread and job.thread.is_alive() and not job.http.connection.is_connecting:
+                job.http.abort()  # The thread may have a new socket by now.
+                job.thread.join(POLL_S)
+    except BaseException as error:
+        if any(job.thread and is_waiting_for_keyring(job.thread.ident) for job in jobs):
+            error.add_note(KEYRING_INTERRUPTED)
+        raise
 
 
 def _check_hangs(jobs: dict[Sender, Job]) -> None:
