@@ -160,7 +160,7 @@ def test_an_application_cannot_forge_an_unfinished_restore(
             owner.execute(f"CREATE SCHEMA {migrations.RESTORE_MARKER} AUTHORIZATION postseal_enqueue")
     assert on_database("tenant", "list").code == on_database("backup", "--to", tmp_path / "backup").code == 0
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", empty.owner)
-    assert "Another role" in on_database("restore", "--from", tmp_path / "backup").why
+    assert "drop it first" in on_database("restore", "--from", tmp_path / "backup").why
 
 
 def test_a_migration_restores_the_search_path(empty: Access):

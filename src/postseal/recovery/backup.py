@@ -398,12 +398,12 @@ def restore(
     check_files(archive, manifest)
     require_unused(access)
     with reporting_slow_commit():
-        with connect_at_startup(access.owner) as connection:
+        with connect_at_startup(access.owner) as connection, connection.transaction():
             connection.execute(f"CREATE SCHEMA IF NOT EXISTS {RESTORE_MARKER}")
             if not connection.execute(FIND_RESTORE_MARKER).rowcount:
                 raise ArchiveError(
-                    f"Another role than the database's owner has created the schema {RESTORE_MARKER}. "
-                    "Drop that schema, and restore again as the database's owner."
+                    "Cannot mark the restore as unfinished. Restore as the database's owner. "
+                    f"If the schema {RESTORE_MARKER} exists, drop it first."
                 )
         access.migrate()
     return run_until_signal(_load(access, archive, manifest, account, allow_violations=allow_violations))
