@@ -21,7 +21,7 @@ from postseal.registry.feed import FeedKey
 from postseal.registry.operation import from_milliseconds
 from postseal.registry.streams import COLUMNS, stream_of
 from postseal.threads import run_in_thread
-from postseal.wire.envelope import MAX_INTEGER
+from postseal.wire.envelope import MAX_INTEGER, decode_json
 
 PAGE_ITEMS = 500
 POLL_S = 0.25
@@ -121,7 +121,7 @@ async def _report_gaps(connection: Connection, feed: FeedKey) -> None:
 
 
 def _print(item: FeedItem, *, as_json: bool) -> None:
-    document = msgspec.json.decode(msgspec.json.encode(item))
+    document = decode_json(msgspec.json.encode(item))
     if as_json:
         print_json(document)
         return

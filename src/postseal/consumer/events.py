@@ -9,7 +9,7 @@ from msgspec import Struct, structs
 from postseal.consumer.transport import Transport
 from postseal.errors import Reason, Refused
 from postseal.wire import ed25519
-from postseal.wire.envelope import from_base64url, unwrap
+from postseal.wire.envelope import decode_json, from_base64url, unwrap
 from postseal.wire.payload import CustomPayload, Route
 
 CACHED_KEYS: Final = 100_000
@@ -87,7 +87,7 @@ class Verifier:
         )
         try:
             envelope = unwrap(msgspec.json.encode(event.envelope))
-            payload = msgspec.json.decode(envelope.payload, type=CustomPayload)
+            payload = decode_json(envelope.payload, CustomPayload)
         except (Refused, ValueError):
             raise invalid from None
         try:
