@@ -530,7 +530,7 @@ SELECT nullif(f.evaluated_at, '-infinity') AS evaluated_at, f.project, f.destina
     ) THEN 'alerts have waited for over 5 minutes: check that `serve` runs, that it has the file of the tenant''s '
            'signing key, and that the destination is not full. See `alerts_not_pushed` in the log of `serve`'
     WHEN coalesce(nullif(f.evaluated_at, '-infinity'), t.created_at)
-         NOT BETWEEN now() - interval '10 minutes' AND clock_timestamp()
+         NOT BETWEEN now() - interval '10 minutes' AND now() + interval '10 minutes'
     THEN 'alerts have not been evaluated for over 10 minutes: check that `serve` runs and does not keep restarting'
     WHEN cardinality(f.failed_kinds) > 0
     THEN 'the last evaluation failed for ' || array_to_string(f.failed_kinds, ', ')
