@@ -134,7 +134,7 @@ class LoopShare:
         return True
 
     def _may_burst(self) -> bool:
-        """Whether a busy tenant's request may begin at once, because the debt is small and nobody else is waiting.
+        """Whether a request may begin at once, because its tenant is alone, owes little and has no queued work.
 
         Each group commit brings a burst of new requests, and queueing them would cost a tenth of the ingest rate.
         """

@@ -331,7 +331,7 @@ class Relay:
         return [each for each in intents if each.project not in skipped]
 
     def _should_wait(self, tenant: str, lock: DestinationLock, batch_s: float) -> bool:
-        """Record a lock, and return whether earlier batches met locks in its project, but none with this holder.
+        """Record a lock. Wait only if an earlier batch met a lock in the project, and this holder is new.
 
         Constant enqueues may never leave all destinations of a batch unlocked, so the relay must queue with them.
         """

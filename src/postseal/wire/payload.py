@@ -266,7 +266,7 @@ _DATA = msgspec.json.Decoder[Data](Data, float_hook=float)
 _CUSTOM_DATA = msgspec.json.Decoder(dict[str, Any], float_hook=float)
 _PAYLOAD = msgspec.json.Decoder(Payload, float_hook=float)
 _CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload, float_hook=float)
-# A series of ordinary numbers decodes three times as fast without float(). Only long exponents are slow then.
+# A series of ordinary numbers decodes three times as fast without float(). A long exponent still needs float().
 _SERIES_PAYLOAD = msgspec.json.Decoder(CustomPayload)
 _LONG_EXPONENT = re.compile(rb"e[-+]?[0-9]{3,}+[\s,\]}]")
 
