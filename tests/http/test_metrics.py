@@ -203,6 +203,7 @@ def test_a_callers_excess_is_not_counted_as_a_fault(
     with pytest.MonkeyPatch.context() as patch, capture_logs() as events:
         patch.setattr(f"postseal.{limit}", stub)
         patch.setattr("postseal.limits.MAX_WAIT_S", -1.0)
+        patch.setattr("postseal.limits.LoopShare._may_burst", lambda _share: False)
         answer = fresh.ask(post_batch(None if is_anonymous else fresh.device.token.reveal(), b"{}"))
     after = scrape(fresh.port)
     assert answer.status == 503

@@ -271,6 +271,7 @@ async def test_a_flood_does_not_keep_out_other_callers_of_its_tenant(
     async with running_service(Settings(), access) as service:
         app = App(service)
         monkeypatch.setattr(limits.LoopShare, "charge", lambda _share: is_busy)
+        monkeypatch.setattr(limits.LoopShare, "_may_burst", lambda _share: False)
         assert [await call(app, path, each) for each in (flooding, other)] == [404, 404]
         monkeypatch.setattr(Database, "transact", note)
         await asyncio.gather(*map(ask, [flooding] * 60 + [other]))
