@@ -359,7 +359,7 @@ class Relay:
                 break
             await pause_if_busy(tenant)
             try:
-                data = decode_json(intent.data, dict[str, Any])
+                data: dict[str, Any] = decode_json(intent.data, dict[str, Any])
             except (ValueError, RecursionError):
                 data, problem = {}, "data is not a valid JSON object"
             else:
