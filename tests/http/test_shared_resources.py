@@ -4,7 +4,6 @@ import asyncio
 import json
 import subprocess
 import sys
-import time
 import tracemalloc
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
@@ -21,6 +20,7 @@ from raw_http import request
 from served import Site
 from starlette.types import Message
 
+from cpu_time import is_slower
 from fleet import as_owner, enrol, issue
 from postseal import limits
 from postseal.database.access import Access, WriteGate
@@ -361,14 +361,11 @@ def test_huge_numbers_cost_about_as_much_as_others(
 ) -> None:
     """Regression: a megabyte of `1e308` stopped the event loop for two seconds."""
 
-    def measure_cpu_s(number: bytes) -> float:
-        raw, began_s = frame % b",".join([item % number] * 5000), time.thread_time()
+    def read(number: bytes) -> None:
         with suppress(Refused):
-            decode(raw)
-        return time.thread_time() - began_s
+            decode(frame % b",".join([item % number] * 5000))
 
-    huge_s, usual_s = (min(measure_cpu_s(number) for _ in range(5)) for number in (b"1e308", b"1e280"))
-    assert huge_s <= 5 * usual_s + 0.001
+    assert not is_slower(partial(read, b"1e308"), partial(read, b"1e280"), times=5)
 
 
 def test_a_large_broadcast_can_go_to_all_devices() -> None:

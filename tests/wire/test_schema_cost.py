@@ -2,7 +2,6 @@
 
 import json
 import time
-import timeit
 from collections.abc import Callable
 from functools import partial
 from random import Random
@@ -12,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 from kind_samples import schema_with
 
+from cpu_time import is_slower
 from postseal.registry import kind_schemas
 from postseal.registry.kind_schemas import SchemaError, check_tenant_schema, compile_kind
 
@@ -25,17 +25,6 @@ def array(items: Schema, count: int) -> Schema:
 
 def matching(pattern: str, **bounds: int) -> Schema:
     return {"type": "string", "pattern": pattern, **bounds}
-
-
-def is_slower(action: Callable[[], object], reference: Callable[[], object], *, times: float) -> bool:
-    """Compare the best times of alternating runs. A stall of the host inflates even the CPU time of several runs."""
-    actions_s, references_s = list[float](), list[float]()
-    for count in range(1, 30):
-        actions_s.append(timeit.timeit(action, timer=time.thread_time, number=1))
-        references_s.append(timeit.timeit(reference, timer=time.thread_time, number=1))
-        if count >= 3 and min(actions_s) < times * min(references_s):
-            return False
-    return True
 
 
 @pytest.mark.parametrize(
