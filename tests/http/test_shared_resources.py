@@ -38,7 +38,7 @@ from postseal.service.status import Readiness
 from postseal.settings import Settings
 from postseal.tasks import Waiters
 from postseal.wire.envelope import canonical_json
-from postseal.wire.payload import MAX_VALUE_BYTES, CommandResult, describe_excess, parse_payload
+from postseal.wire.payload import describe_excess, parse_payload
 from until import WAIT_LIMIT_S, until_async, waits_for_lock
 
 STALLED_LOG = """
@@ -385,11 +385,6 @@ def test_data_whose_canonical_form_fits_is_not_too_large(number: float) -> None:
     size = len(canonical_json(data))
     assert describe_excess(data, size) is None
     assert describe_excess(data, size // 5)
-
-
-def test_the_size_of_a_result_is_checked_before_its_content() -> None:
-    with pytest.raises(ValueError, match="more than"):
-        CommandResult(command=uuid4(), status="succeeded", value={"é": "x" * MAX_VALUE_BYTES})
 
 
 def test_two_tenants_cannot_take_all_long_polls() -> None:

@@ -5,7 +5,8 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
-from uuid import UUID
+from unittest.mock import Mock
+from uuid import UUID, uuid4
 
 import msgspec
 import pytest
@@ -13,7 +14,9 @@ from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, open_payl
 
 from postseal.errors import Reason, Refused
 from postseal.wire.payload import (
+    MAX_VALUE_BYTES,
     SMALL_PAYLOAD_BYTES,
+    CommandResult,
     Heartbeat,
     Route,
     encode_payload,
@@ -364,3 +367,19 @@ def test_data_at_the_recursion_limit_is_refused():
         nested = b'{"a":' * depth + b"[" + b"1.5," * 60 + b"1]" + b"}" * depth
         with pytest.raises(Refused):
             validate_event(parse_payload(template.replace(b'"NESTED"', nested)))
+
+
+def test_the_size_of_a_result_is_checked_before_its_content() -> None:
+    result = CommandResult(command=uuid4(), status="succeeded", value={"é": "x" * MAX_VALUE_BYTES})
+    with pytest.raises(Refused, match=r"\$.data is invalid: expected a value of at most 16384 bytes"):
+        validate_event(parse_payload(msgspec.json.encode(sample() | {"data": result})))
+
+
+def test_only_the_last_of_repeated_results_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: each repeat was put into canonical form, even before the signature was verified."""
+    monkeypatch.setattr("postseal.wire.payload.encode_value", encode_value := Mock())
+    results = [CommandResult(command=uuid4(), status="succeeded", value={"n": n}) for n in range(5)]
+    repeats = b"".join(b',"data":' + msgspec.json.encode(result) for result in results)
+    with pytest.raises(Refused, match="canonical"):
+        validate_event(parse_payload(msgspec.json.encode(sample())[:-1] + repeats + b"}"))
+    assert {call.args[0]["n"] for call in encode_value.call_args_list} == {4}

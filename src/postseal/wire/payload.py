@@ -143,12 +143,6 @@ class CommandResult(Closed, frozen=True, tag_field="kind", tag="command-result")
     code: Annotated[str, Meta(pattern=rf"^{RESULT_CODE.pattern}\Z")] | UnsetType = UNSET
     text: Annotated[str, Meta(max_length=MAX_RESULT_TEXT)] | UnsetType = UNSET
 
-    def __post_init__(self) -> None:
-        if self.value is not UNSET:
-            if problem := describe_excess(self.value, MAX_VALUE_BYTES):
-                raise ValueError(problem)
-            encode_value(self.value)
-
 
 def describe_excess(data: object, max_bytes: int) -> str | None:
     """Return an error message if decoded data is too large. Call this before the much slower canonical form.
@@ -380,7 +374,8 @@ def _is_plainly_valid(event: EncodedPayload, kinds: Kinds) -> bool:
     try:
         name = _KIND.decode(event.data).kind
         if name in BUILT_IN_KINDS:  # Encode again, because the decoder also accepts non-canonical UUIDs.
-            return canonical_json(_DATA.decode(event.data)) == bytes(event.data)
+            _check_result(data := _DATA.decode(event.data))
+            return canonical_json(data) == bytes(event.data)
         return name in kinds and kinds[name].fault(_CUSTOM_DATA.decode(event.data)) is None
     except (ValueError, RecursionError):
         return False
@@ -424,7 +419,7 @@ def _is_canonical(payload: bytes, event: Payload | CustomPayload) -> bool:
 
 def _decode(payload: bytes) -> Payload | CustomPayload:
     try:
-        return _PAYLOAD.decode(payload)
+        event = _PAYLOAD.decode(payload)
     except msgspec.ValidationError:
         is_series = payload.count(b",") > _MANY_VALUES and not _LONG_EXPONENT.search(payload.lower())
         opened = (_SERIES_PAYLOAD if is_series else _CUSTOM_PAYLOAD).decode(payload)
@@ -432,6 +427,20 @@ def _decode(payload: bytes) -> Payload | CustomPayload:
         if not isinstance(kind, str) or kind in BUILT_IN_KINDS or not ID.fullmatch(kind):
             raise
         return opened
+    _check_result(event.data)
+    return event
+
+
+def _check_result(data: Data) -> None:
+    """Check a result's value, and raise like msgspec. A `__post_init__` would run again for each repeated `data`."""
+    if not isinstance(data, CommandResult) or data.value is UNSET:
+        return
+    if describe_excess(data.value, MAX_VALUE_BYTES):
+        raise ValueError(f"expected a value of at most {MAX_VALUE_BYTES} bytes - at `$.data`")
+    try:
+        encode_value(data.value)
+    except ValueError as error:
+        raise ValueError(f"{error} - at `$.data`") from None
 
 
 def _require_schema(opened: Payload | CustomPayload, kinds: Kinds, *, if_unknown: Reason) -> None:
