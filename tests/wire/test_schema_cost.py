@@ -136,6 +136,14 @@ def test_a_schema_that_is_slow_in_the_validator_is_refused(member: Schema, advic
         check_tenant_schema(json.dumps(schema_with(member)).encode())
 
 
+def test_both_bounds_of_an_integer_count_in_a_branch():
+    """Regression: this schema took three times its budget for `1e20`."""
+    branches = [{"type": "integer", "minimum": 0, "maximum": 1}] * 21 + [NUMBER]
+    check_tenant_schema(json.dumps(schema_with(array({"anyOf": branches}, 500))).encode())
+    with pytest.raises(SchemaError, match="could take too long"):
+        check_tenant_schema(json.dumps(schema_with(array({"anyOf": branches}, 1000))).encode())
+
+
 def test_extreme_floats_are_not_compared_where_they_cannot_match():
     schema = schema_with(array({"type": "boolean"}, 15) | {"uniqueItems": True})
     kind = compile_kind(check_tenant_schema(json.dumps(schema).encode()), schema)

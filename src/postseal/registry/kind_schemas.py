@@ -287,7 +287,8 @@ def _count_steps(schema: dict[str, Any], *, is_branch: bool) -> int:
     """Return the cost of applying one subschema, without its children and its pattern, to one value."""
     steps = STEPS_PER_VALUE + len(_list_allowed(schema))
     if is_branch and (_has_numbers(schema) or schema.keys() & {"minimum", "maximum"}):
-        steps += COMPARISON_STEPS  # Outside a branch, the first failure ends the validation.
+        # Outside a branch, the first failure ends the validation. Each of an integer's two bounds converts the value.
+        steps += COMPARISON_STEPS * (2 if schema.get("type") == "integer" and "minimum" in schema else 1)
     return steps + (schema["maxItems"] ** 2 if schema.get("uniqueItems") else 0)
 
 
