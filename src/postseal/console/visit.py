@@ -3,7 +3,7 @@
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache
 from typing import Annotated, Any, Final, LiteralString, TypeVar, cast
 from urllib.parse import urlencode, urlsplit
 
@@ -86,10 +86,7 @@ class Visit:
         """The session's operator. Only a session of all tenants takes its tenant from the path."""
         tenant = self.grant.tenant or (None if self.tenant == NONE else self.tenant)
         operator = self.service.operator(self.grant.account, tenant, self.grant.projects)
-        operator.on_transaction = partial(self.service.authenticator.charge_time, self.grant.caller)
-        operator.charge = partial(self.service.authenticator.charge_caller, self.grant.caller)
-        operator.charge_copies = partial(self.service.authenticator.charge_copies, self.grant.caller)
-        operator.require_no_debt = partial(self.service.authenticator.require_no_debt, self.grant.caller)
+        self.service.charge_to(self.grant.caller, operator)
         operator.credential_id = self.grant.credential_id
         operator.warnings = self.warnings
         return operator

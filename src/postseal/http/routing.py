@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, partial, reduce
+from functools import cache, reduce
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get_origin
 
@@ -477,10 +477,7 @@ def _route(
         except ValueError as error:
             raise Refused(Reason.REQUEST_INVALID, str(error)) from None
         operator = service.operator(caller.account, caller.tenant, caller.projects)
-        operator.on_transaction = partial(service.authenticator.charge_time, caller)
-        operator.charge = partial(service.authenticator.charge_caller, caller)
-        operator.charge_copies = partial(service.authenticator.charge_copies, caller)
-        operator.require_no_debt = partial(service.authenticator.require_no_debt, caller)
+        service.charge_to(caller, operator)
         # Checking the credential at the commit locks its row, so a sender's short, concurrent calls skip the check.
         if role is Role.OPERATOR or not operation.atomic:
             operator.credential_id = caller.credential_id

@@ -26,7 +26,7 @@ from postseal.ingest.receive import Inbox
 from postseal.ingest.store import ENVELOPE, Group
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
-from postseal.registry.authentication import Authenticator, CredentialVerifier, TokenVerifier
+from postseal.registry.authentication import Authenticator, CredentialVerifier, TokenVerifier, VerifiedIdentity
 from postseal.registry.counters import Outcomes
 from postseal.registry.operation import Operator
 from postseal.registry.presence import Presence
@@ -79,6 +79,13 @@ class Service:
             outbox=self.outbox,
             access=self.sampler.access,
         )
+
+    def charge_to(self, caller: VerifiedIdentity, operator: Operator) -> None:
+        """Count the operator's work against the caller's rate limit."""
+        operator.on_transaction = partial(self.authenticator.charge_time, caller)
+        operator.charge = partial(self.authenticator.charge_caller, caller)
+        operator.charge_copies = partial(self.authenticator.charge_copies, caller)
+        operator.require_no_debt = partial(self.authenticator.require_no_debt, caller)
 
 
 @asynccontextmanager
