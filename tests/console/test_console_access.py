@@ -24,6 +24,7 @@ from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, TENANT_SHARES, UNKNOWN_TENANT
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.operation import Request
+from postseal.wire.envelope import decode_json
 from turns import record_turns
 from until import WAIT_LIMIT_S, until, waits_for_lock
 
@@ -535,6 +536,15 @@ def test_a_form_too_large_for_its_operation_is_not_parsed(site: ConsoleSite, sam
     assert site.sign_in().post(sample.base + "operations/deliveries.enqueue", data="x" * 300_000).status == 413
     brackets = site.sign_in().post(sample.base + "operations/deliveries.enqueue", data="[" * 70_000)
     assert "has more than 65536 bytes" in brackets.text
+
+
+def test_excess_data_is_refused_before_it_is_copied(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    """Regression: 260 KB of slow numbers were decoded four times, and a broadcast first asked for confirmation."""
+    visitor, data = site.sign_in(), '{"x":[' + "2e-308," * 20_000 + "0]}"
+    monkeypatch.setattr("postseal.registry.operation.decode_json", decode := Mock(wraps=decode_json))
+    page = visitor.post(sample.base + "operations/broadcasts.send_broadcast", kind="job.run", devices="pump", data=data)
+    assert "has more than 65536 bytes" in page.text
+    assert max(len(call.args[0]) for call in decode.call_args_list) < 65536
 
 
 def test_a_form_has_room_for_the_same_names_and_data_as_the_api(site: ConsoleSite, sample: Tenant):

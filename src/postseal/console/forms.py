@@ -28,6 +28,7 @@ from postseal.registry.operation import (
     Table,
     View,
     broken_rule,
+    check_data_size,
     document_of,
     fields_of,
     parse_time,
@@ -203,7 +204,9 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         "kinds": await _suggest_kinds(visit) if {"kind", "data"} <= operation.fields.keys() else [],
     }
     try:
-        request = operation.validate(read_request(operation.request_type, texts))
+        request = read_request(operation.request_type, texts)
+        check_data_size(request, visit.service.settings)
+        request = operation.validate(request)
     except AdminError as error:
         if is_submitted or (is_read and visit.query):
             return Page("form.html", error.reason, **form, error=str(error))

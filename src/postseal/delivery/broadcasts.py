@@ -280,7 +280,7 @@ class BroadcastToSend(Request):
 )
 async def send_broadcast(operator: Operator, request: BroadcastToSend) -> AcceptedBroadcast:
     """Send one command to many devices."""
-    check_data(operator, request.data)
+    check_data(request.data)
     item = DeliveryRequest(
         destination="",
         data={**(request.data or {}), "kind": request.kind},

@@ -297,7 +297,7 @@ def _failure(command: Document) -> str | None:
 )
 async def send_command(operator: Operator, request: CommandToSend) -> SentCommand:
     """Send a command to a device."""
-    deliveries.check_data(operator, request.data)
+    deliveries.check_data(request.data)
     item = DeliveryRequest(
         destination=request.device,
         data={**(request.data or {}), "kind": request.kind},

@@ -40,7 +40,7 @@ from postseal.registry.operation import (
 from postseal.rules.delivery import ADVICE, MAX_TRIES, Code
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, decode_json
-from postseal.wire.payload import IDEMPOTENCY_KEY, describe_excess
+from postseal.wire.payload import IDEMPOTENCY_KEY
 
 MAX_ATTEMPTS_SHOWN = 100
 PATH = "/v1/admin/projects/{project}/deliveries"
@@ -88,10 +88,8 @@ def parse_data(text: str) -> dict[str, Any]:
         raise ValueError('expected a JSON object, such as {"kind":"acknowledgement",…}') from None
 
 
-def check_data(operator: Operator, data: dict[str, Any] | None) -> None:
-    """Raise AdminError if the data is too large or has no canonical form."""
-    if problem := describe_excess(data, operator.settings.max_payload_bytes):
-        raise AdminError(Reason.PAYLOAD_INVALID, problem)
+def check_data(data: dict[str, Any] | None) -> None:
+    """Raise AdminError if the data has no canonical form."""
     try:
         canonical_json(data)
     except ValueError as error:
@@ -165,7 +163,7 @@ _ENQUEUES: dict[str, Any] = {"atomic": False, "sends": True, "errors": ENQUEUE_R
 @operation("POST", PATH, command="delivery enqueue TENANT PROJECT DESTINATION", **_ENQUEUES)
 async def enqueue(operator: Operator, request: DataToEnqueue) -> StoredDelivery:
     """Sign and enqueue a delivery."""
-    check_data(operator, request.data)
+    check_data(request.data)
     key = request.idempotency_key or str(uuid4())
     item = DeliveryRequest(
         destination=request.destination, data=request.data, idempotency_key=key, attempt_limit=request.attempt_limit

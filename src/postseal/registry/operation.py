@@ -48,7 +48,7 @@ from postseal.registry import OPERATION_MODULES
 from postseal.sensitive import SENSITIVE
 from postseal.settings import Settings
 from postseal.wire.envelope import KEYID, decode_json
-from postseal.wire.payload import ID
+from postseal.wire.payload import ID, describe_excess
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 ROWS_PER_PERMIT: Final = 10
@@ -533,6 +533,12 @@ View = str | Document | Table | list["View"]
 """Output for people: a line, a record, a table, or several of these."""
 
 
+def check_data_size(request: Request, settings: Settings) -> None:
+    """Raise `payload_invalid` if a request has `data` that is too large. Call this before the request is copied."""
+    if problem := describe_excess(getattr(request, "data", None), settings.max_payload_bytes):
+        raise AdminError(Reason.PAYLOAD_INVALID, problem)
+
+
 def document_of(value: Struct | None) -> Document:
     """Convert a request or a result to its JSON form."""
     return decode_json(msgspec.json.encode(value)) or {}
@@ -679,6 +685,7 @@ class Operation(Generic[In, Out]):
 
         The operation's first transaction records `nonce`, so the operation runs at most once for each nonce.
         """
+        check_data_size(request, operator.settings)
         request = self.validate(request)
         operator = copy(operator)
         operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
