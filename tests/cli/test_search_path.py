@@ -163,6 +163,18 @@ def test_an_application_cannot_forge_an_unfinished_restore(
     assert "drop it first" in on_database("restore", "--from", tmp_path / "backup").why
 
 
+def test_a_refused_restore_leaves_no_marker(
+    on_database: Cli, access: Access, empty: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """The marker of the refused login blocked the owner's restore."""
+    assert on_database("backup", "--to", tmp_path / "backup").code == 0
+    with new_application(access) as application, as_owner(empty) as owner:
+        owner.execute(f'GRANT CREATE ON DATABASE "{owner.info.dbname}" TO PUBLIC'.encode())
+        monkeypatch.setenv("POSTSEAL_DATABASE_URL", replace(application, access=empty).conninfo)
+        assert "Restore as the database's owner" in on_database("restore", "--from", tmp_path / "backup").why
+        assert owner.execute("SELECT to_regnamespace(%s)", [migrations.RESTORE_MARKER]).fetchone() == (None,)
+
+
 def test_a_migration_restores_the_search_path(empty: Access):
     with connect_at_startup(empty.owner) as connection:
         connection.execute("SET search_path = billing")

@@ -185,6 +185,16 @@ async def test_the_pool_keeps_connecting_while_a_request_waits(shared_access: Ac
         assert await database.transact(pid, tenant=None)
 
 
+async def test_the_pool_retries_as_soon_as_the_race_between_hosts_does(monkeypatch: pytest.MonkeyPatch):
+    """A longer pause added a second to a failover."""
+    monkeypatch.setattr(session.Session, "connect", AsyncMock(side_effect=psycopg.OperationalError("refused")))
+    database = Database("host=127.0.0.1", prepare=True)
+    monkeypatch.setattr(database._pool, "schedule_task", schedule := AsyncMock())
+    await database._pool._add_connection(None)
+    [(_, pause_s)] = [call.args for call in schedule.await_args_list]
+    assert round(pause_s, 3) <= session.RETRY_HOST_S
+
+
 async def test_the_log_says_why_there_is_no_connection(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
     """The pool reports only a time-out. Only a later connection of the same login clears the cause."""
     monkeypatch.setattr(pool, "POOL_WAIT_S", 0.1)

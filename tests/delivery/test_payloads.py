@@ -1,5 +1,6 @@
 """The statements that set payload expiries and delete expired payloads."""
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import LiteralString
@@ -11,8 +12,8 @@ import pytest
 from fleet import as_owner
 from orders import Recipient, delivered, empty, new_recipient, run_operation, settled, transact
 from postseal.database.access import Access
-from postseal.database.pool import Part
-from postseal.database.transaction import Connection
+from postseal.database.pool import Part, connect
+from postseal.database.transaction import SET_SEARCH_PATH, Connection
 from postseal.delivery.dead_letters import DeadFilter, RedriveOne, redrive, redrive_one, redrive_some
 from postseal.delivery.deliveries import Cancelled, cancel
 from postseal.delivery.sweep import Expired, Swept, delete_expired, next_expired, set_expiries
@@ -228,6 +229,26 @@ def test_a_locked_tenant_is_skipped(access: Access):
             assert swept(access) == Swept(2, "", has_skipped=True)
             assert swept(access) == Swept(0, "", has_skipped=True)
         assert swept(access) == Swept(1, "")
+
+
+def test_overlapping_redrives_delay_only_the_sweep_of_their_tenant(access: Access):
+    """The sweep needed one lock for all tenants, which was never free while any redrive ran."""
+    first, second = new_recipient(access), new_recipient(access, name="bills")
+    dead = [each for pair in zip(first.kill(2), second.kill(2), strict=True) for each in pair]
+    first.as_owner("INSERT INTO payloads VALUES (%(tenant)s, %(stream)s, 99, 'epoch', '', '')")
+
+    async def sweep_during_redrives() -> None:
+        admin = access.of(Part.ADMIN)
+        async with await connect(admin, prepare=False) as one, await connect(admin, prepare=False) as other:
+            for delivery, (beginning, ending) in zip(dead, [(one, other), (other, one)] * 2, strict=True):
+                await beginning.execute(f"BEGIN; {SET_SEARCH_PATH}")
+                assert await redrive_one(beginning, first.tenant, first.project, delivery, budget=2)
+                await ending.commit()
+                add_payloads(access, "beta", 2)
+                assert await asyncio.to_thread(swept, access) == Swept(2, "", has_skipped=True)
+
+    asyncio.run(sweep_during_redrives())
+    assert swept(access) == Swept(1, "")
 
 
 def test_redrive_waits_for_the_current_batch(access: Access):

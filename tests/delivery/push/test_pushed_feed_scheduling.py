@@ -13,13 +13,14 @@ from pushing import Project, positions
 from receivers import NO_CONTENT, Receiver, hang, receiving, response
 
 from fleet import as_owner, enrol
+from postseal.database.pool import Connection
 from postseal.delivery.schedule import MIN_SCAN_GAP_S
 from postseal.feed import pusher, webhooks
 from postseal.feed.events import PAGE_BYTES
 from postseal.feed.pusher import DueWebhook, choose
 from postseal.registry.operation import Operator
-from postseal.service.worker import composed_worker, running_worker
-from until import until_async
+from postseal.service.worker import composed_worker, running_worker, worker_connections
+from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -34,6 +35,30 @@ async def test_a_hanging_receiver_does_not_delay_another_tenant(project: Project
             await project.send(1)
             await until_async(lambda: bool(healthy.requests))
     assert (positions(stuck), positions(healthy)) == ([[1, 2, 3]], [[1]])
+
+
+async def test_locked_webhooks_do_not_delay_another_tenant(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """A claim waits for the lock, but only within its tenant's share of the pool."""
+    claim, settings = pusher.claim, replace(project.service.settings, worker_concurrency=1)
+
+    async def claim_without_timeout(connection: Connection, **arguments: Any) -> object:
+        await connection.execute("SET LOCAL lock_timeout = 0; SET LOCAL statement_timeout = 0")
+        return await claim(connection, **arguments)
+
+    monkeypatch.setattr(pusher, "claim", claim_without_timeout)
+    operator = Operator(project.service.admin, settings, "ada", "acme")
+    for n in range(worker_connections(settings)):
+        await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"locked-{n}", "http://127.0.0.1:1/"))
+    with as_owner(project.access) as owner:
+        owner.execute("BEGIN; SELECT FROM webhooks, subscription_cursors FOR UPDATE")
+        async with receiving(NO_CONTENT) as healthy, running_worker(settings, project.access) as delivery:
+            await until_async(lambda: waits_for_lock(project.access))
+            project.device = enrol(project.access, tenant="beta")
+            await project.create(healthy)
+            await project.send(1)
+            await until_async(lambda: bool(healthy.requests))
+            owner.rollback()
+    assert delivery.database.stats().timeouts == 0
 
 
 @pytest.mark.parametrize(
