@@ -285,10 +285,20 @@ async def test_a_locked_incident_delays_only_itself(watched: Watched, before: li
 
 
 async def test_a_locked_incident_does_not_fail_the_search_for_missed_commands(watched: Watched):
-    watched.execute("INSERT INTO incidents VALUES ('acme', 'unclaimed', 'apollo', 'sensor', DEFAULT, '', false)")
+    watched.execute("INSERT INTO incidents VALUES ('acme', 'unclaimed', 'apollo', 'sensor', DEFAULT, '', true)")
     with as_owner(watched.access) as owner, owner.transaction():
         owner.execute("SELECT FROM incidents FOR UPDATE")
         await watched.operator.transact(_observe_unclaimed)
+
+
+async def test_a_vanished_problem_does_not_fire_beyond_the_limit_of_changes(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch
+):
+    watched.watch("device_silent")
+    watched.add_devices(["second", "third"])
+    await watched.evaluate(SILENCE)
+    monkeypatch.setattr(alerts, "MAX_CHANGES", 1)
+    assert await watched.evaluate(f"{RETURN}; {WAIT}") == []
 
 
 async def test_a_lasting_problem_is_neither_written_nor_locked(watched: Watched):
@@ -693,6 +703,28 @@ async def test_the_status_reports_that_evaluations_have_stopped(watched: Watched
     for offset in ("-11 minutes", "1 day"):  # The second time is from before the clock was set back.
         watched.execute(f"UPDATE alert_feeds SET evaluated_at = now() + '{offset}'")  # noqa: S608 - the test's value
         assert "over 10 minutes" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+
+
+async def test_the_status_ignores_a_small_step_back_of_the_clock(watched: Watched):
+    watched.execute("INSERT INTO alert_feeds (tenant, evaluated_at) VALUES ('acme', now() + interval '9 minutes')")
+    assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
+
+
+async def test_releasing_a_tenant_does_not_wait_for_a_lock(watched: Watched):
+    """The timeout was logged as a failure of the database."""
+    watched.execute(alerts.CREATE_FEEDS)
+    with as_owner(watched.access) as owner, owner.transaction():
+        owner.execute(alerts.LOCK_FEED, {"tenant": "acme"})
+        assert await watched.operator.transact(Operator.execute, alerts.RELEASE_TENANT, every_s=60) == 0
+
+
+async def test_releasing_the_only_tenant_does_not_count_as_an_outage(watched: Watched):
+    """Every round recorded an outage, which delayed `device_silent` by up to an hour."""
+    watched.execute(alerts.CREATE_FEEDS)
+    with as_owner(watched.access) as owner, owner.transaction():  # `now()` stands still in a transaction.
+        assert owner.execute(alerts.RELEASE_TENANT, {"tenant": "acme", "every_s": 60}).rowcount == 1
+        owner.execute("UPDATE alert_feeds SET evaluated_at = evaluated_at - interval '61 seconds'")
+        assert owner.execute(alerts.RECORD_OUTAGE).rowcount == 0
 
 
 async def test_the_status_reports_a_tenant_that_was_never_evaluated(watched: Watched):

@@ -124,13 +124,13 @@ INSERT INTO alert_feeds (tenant)
 (SELECT tenant FROM tenants EXCEPT SELECT tenant FROM alert_feeds EXCEPT SELECT tenant FROM fences) ORDER BY tenant
 ON CONFLICT DO NOTHING
 """
-# Rounds are a minute apart, so two minutes without any evaluation count as an outage of the service. The gap between
-# one tenant's evaluations would not show that, because it grows with the number of tenants.
+# Rounds are a minute apart, and RELEASE_TENANT subtracts another minute. A longer time without any evaluation counts as
+# an outage of the service. The gap between one tenant's evaluations would not do: it grows with the number of tenants.
 RECORD_OUTAGE: LiteralString = """
 UPDATE alert_feeds SET resumed_at = now()
 WHERE tenant IN (
     SELECT tenant FROM alert_feeds
-    WHERE NOT EXISTS (SELECT FROM alert_feeds WHERE evaluated_at > now() - interval '2 minutes')
+    WHERE NOT EXISTS (SELECT FROM alert_feeds WHERE evaluated_at > now() - interval '130 seconds')
       AND isfinite(evaluated_at) AND tenant NOT IN (SELECT tenant FROM fences)
     FOR NO KEY UPDATE SKIP LOCKED
 )
@@ -148,26 +148,36 @@ WHERE tenant = (
 RETURNING tenant
 """
 RELEASE_TENANT: LiteralString = """
-UPDATE alert_feeds SET evaluated_at = now() - make_interval(secs => %(every_s)s) WHERE tenant = %(tenant)s
+UPDATE alert_feeds SET evaluated_at = now() - make_interval(secs => %(every_s)s)
+WHERE tenant = (SELECT tenant FROM alert_feeds WHERE tenant = %(tenant)s FOR NO KEY UPDATE SKIP LOCKED)
 """
 RECORD_FAILURES: LiteralString = """
 UPDATE alert_feeds SET failed_kinds = %(kinds)s::text[] WHERE tenant = %(tenant)s AND failed_kinds <> %(kinds)s::text[]
 """
 LOCK_FEED: LiteralString = "SELECT FROM alert_feeds WHERE tenant = %(tenant)s FOR NO KEY UPDATE"
 # Only changes are locked and written, so a lasting problem costs no writes.
+# The limit does not apply to problems that vanish before they fire, because ANNOUNCE would fire the remaining ones.
 OBSERVE: LiteralString = """
 WITH found AS MATERIALIZED (
     SELECT project COLLATE "C", subject COLLATE "C", min(detail) AS detail
     FROM ({query}) AS f (project, subject, detail) GROUP BY 1, 2
 ), known AS MATERIALIZED (
-    SELECT ctid, project, subject, CASE WHEN is_present THEN detail END AS detail
+    SELECT ctid AS row_id, project, subject, fired_at, CASE WHEN is_present THEN detail END AS detail
     FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s
+), changed AS MATERIALIZED (
+    SELECT row_id, project, subject, fired_at, coalesce(f.detail, k.detail) AS detail, f.detail IS NOT NULL AS is_found
+    FROM found f FULL JOIN known k USING (project, subject) WHERE f.detail IS DISTINCT FROM k.detail
+), vanished AS (
+    DELETE FROM incidents WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM incidents
+        WHERE ctid = ANY (ARRAY(SELECT row_id FROM changed WHERE NOT is_found AND fired_at IS NULL))
+        FOR UPDATE SKIP LOCKED
+    ))
 )
 INSERT INTO incidents (tenant, kind, project, subject, detail, is_present)
-SELECT %(tenant)s, %(kind)s, project, subject, coalesce(f.detail, k.detail), f.detail IS NOT NULL
-FROM found f FULL JOIN known k USING (project, subject)
-WHERE CASE WHEN f.detail IS DISTINCT FROM k.detail
-           THEN k.ctid IS NULL OR EXISTS (SELECT FROM incidents WHERE ctid = k.ctid FOR UPDATE SKIP LOCKED) END
+SELECT %(tenant)s, %(kind)s, project, subject, detail, is_found FROM changed
+WHERE CASE WHEN is_found OR fired_at IS NOT NULL
+           THEN row_id IS NULL OR EXISTS (SELECT FROM incidents WHERE ctid = row_id FOR UPDATE SKIP LOCKED) END
 LIMIT %(limit)s
 ON CONFLICT (tenant, kind, project, subject) DO UPDATE
 SET detail = excluded.detail, is_present = excluded.is_present,
@@ -176,11 +186,6 @@ SET detail = excluded.detail, is_present = excluded.is_present,
 OBSERVE_UNCLAIMED: LiteralString = OBSERVE.replace(
     "{query}", "SELECT project, destination, '' FROM ({unclaimed} ORDER BY d.stream LIMIT %(max_devices)s) AS u"
 ).replace("{unclaimed}", UNCLAIMED)
-DELETE_ABSENT: LiteralString = """
-DELETE FROM incidents WHERE ctid = ANY (ARRAY(
-    SELECT ctid FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present FOR UPDATE SKIP LOCKED
-))
-"""
 # A device on a timer may have missed its run during an outage. So `device_silent` also waits for the project's silence
 # limit after an outage, but at most an hour. That wait starts no later than the incident, so outages cannot add up.
 ANNOUNCE: LiteralString = """
@@ -199,8 +204,7 @@ WITH due AS (
 ), absent AS (
     SELECT ctid FROM incidents
     WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present
-      AND (fired_at IS NULL OR changed_at <= now() - make_interval(secs => %(resolve_after_s)s)
-           OR changed_at > clock_timestamp())
+      AND (changed_at <= now() - make_interval(secs => %(resolve_after_s)s) OR changed_at > clock_timestamp())
     FOR UPDATE SKIP LOCKED
 ), fired AS (
     UPDATE incidents SET fired_at = now() WHERE ctid = ANY (ARRAY(TABLE due))
@@ -380,7 +384,6 @@ async def _observe_unclaimed(operator: Operator) -> None:
     await operator.execute(LOCK_FEED)
     await operator.execute(f"SELECT {SET_PLANS}")
     await operator.execute(OBSERVE_UNCLAIMED, kind="unclaimed", max_devices=MAX_UNCLAIMED, limit=MAX_CHANGES)
-    await operator.execute(DELETE_ABSENT, kind="unclaimed")
 
 
 async def _claim_tenant(operator: Operator, after: str) -> str | None:
