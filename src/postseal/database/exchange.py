@@ -112,6 +112,16 @@ async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result
     return [Result(connection, result) for result, name in zip(results, preparing, strict=True) if name is None]
 
 
+_SAVEPOINT: Final = Statement("SAVEPOINT probe")()
+_UNDO: Final = (Statement("ROLLBACK TO probe")(), Statement("RELEASE probe")())
+
+
+async def probe_locks(connection: Connection, query: Call) -> list[tuple[Any, ...]]:
+    """Return the rows of a SKIP LOCKED query, and release its locks, so that the transaction can lock in key order."""
+    _, result, *_ = await exchange(connection, [_SAVEPOINT, query, *_UNDO])
+    return result.rows
+
+
 async def _read_results(pgconn: PGconn) -> list[PGresult]:
     """Flush the pipeline and read all its results without blocking the event loop."""
     while pgconn.flush():  # The send buffer is full, and the server may be blocked until we read.

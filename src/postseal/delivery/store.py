@@ -12,7 +12,7 @@ from msgspec import Struct, convert, field
 
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
-from postseal.database.exchange import Statement, exchange
+from postseal.database.exchange import Statement, exchange, probe_locks
 from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, count_skipped, seen_positions, skip_lost
@@ -162,8 +162,7 @@ WHERE (
     ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
 ) IS NULL
 """.replace("{named}", NAMED)
-# The rollback unlocks the free destinations, so that `lock_destinations` can still lock all of them in stream order.
-_FIND_LOCKED = [Statement(text) for text in ("SAVEPOINT probe", FIND_LOCKED, "ROLLBACK TO probe", "RELEASE probe")]
+_FIND_LOCKED = Statement(FIND_LOCKED)
 
 
 class DestinationLock(Struct, frozen=True):
@@ -176,9 +175,7 @@ class DestinationLock(Struct, frozen=True):
 
 async def find_locks(connection: Connection, tenant: str, names: Collection[tuple[str, str]]) -> list[DestinationLock]:
     """Return other transactions' locks on these destinations, without waiting. Needs SET_PLANS."""
-    parameters = _pack_names(tenant, names)
-    _, found, *_ = await exchange(connection, [statement(**parameters) for statement in _FIND_LOCKED])
-    return [DestinationLock(*row) for row in found.rows]
+    return [DestinationLock(*row) for row in await probe_locks(connection, _FIND_LOCKED(**_pack_names(tenant, names)))]
 
 
 def _pack_names(tenant: str, names: Collection[tuple[str, str]]) -> dict[str, bytes]:

@@ -12,7 +12,7 @@ from uuid import UUID
 from msgspec import Struct
 
 from postseal.database import arrays, clock
-from postseal.database.exchange import Statement, exchange
+from postseal.database.exchange import Statement, exchange, probe_locks
 from postseal.database.transaction import (
     BEGIN_WITH_INDEX_PLANS,
     COMMIT,
@@ -258,9 +258,6 @@ WHERE (
 ) IS NULL
 """
 _READ_LOCKED_FEEDS = Statement(READ_LOCKED_FEEDS)
-_SAVEPOINT = Statement("SAVEPOINT probe")
-_ROLLBACK_TO_SAVEPOINT = Statement("ROLLBACK TO probe")
-_RELEASE_SAVEPOINT = Statement("RELEASE probe")
 
 
 class StalledFeeds:
@@ -278,9 +275,7 @@ class StalledFeeds:
             tenants=arrays.texts([feed.tenant for feed in feeds]),
             projects=arrays.texts([feed.project for feed in feeds]),
         )
-        # The query locks the feeds that were free. Roll that back, because the append must lock all feeds in key order.
-        _, locked, *_ = await exchange(connection, [_SAVEPOINT(), read, _ROLLBACK_TO_SAVEPOINT(), _RELEASE_SAVEPOINT()])
-        heads = {FeedKey(tenant, project): head for tenant, project, head in locked.rows}
+        heads = {FeedKey(tenant, project): head for tenant, project, head in await probe_locks(connection, read)}
         earlier = {feed: self._locked_heads.pop(feed, None) for feed in feeds}
         self._locked_heads |= heads
         return {feed for feed, head in heads.items() if earlier[feed] in (None, head)}
