@@ -152,8 +152,6 @@ class Relay:
         poll_s: float,
         on_commit: Callable[[], None] = lambda: None,
     ) -> None:
-        self.skips_locked = True
-        """Whether a project with a locked destination is left for a later round."""
         self._outbox = outbox
         self._database = database
         self._poll_s = poll_s
@@ -228,7 +226,7 @@ class Relay:
 
         return await self._broadcast_rounds.run(due, serve, stop or asyncio.Event())
 
-    async def once(self, stop: asyncio.Event | None = None) -> int:
+    async def once(self, stop: asyncio.Event | None = None, *, skip_locked: bool = True) -> int:
         """Run one round and return the number of intents enqueued, refused or postponed. Raises Unavailable."""
         stop = stop or asyncio.Event()
         due, after = list[str](), ""
@@ -241,7 +239,7 @@ class Relay:
             if len(page) < TENANTS_PER_PAGE:
                 break
             after = page[-1]
-        return await self._intent_rounds.run(due, self._serve, stop)
+        return await self._intent_rounds.run(due, partial(self._serve, skip_locked=skip_locked), stop)
 
     async def _search(self, tenants: list[str]) -> list[str]:
         """Return the tenants with due intents. After a timeout, bisect the list to find the slow tenant."""
@@ -270,21 +268,22 @@ class Relay:
                 break
         return count
 
-    async def _serve(self, tenant: str) -> int:
+    async def _serve(self, tenant: str, *, skip_locked: bool = True) -> int:
         with logging_errors("intents_not_enqueued", tenant=tenant):
             await self._outbox.gate.refresh(self._database)
             if not self._outbox.gate.find_blocker():
-                return await self._relay(tenant)
+                return await self._relay(tenant, skip_locked=skip_locked)
         return 0
 
-    async def _relay(self, tenant: str, only: UUID | None = None) -> int:
+    async def _relay(self, tenant: str, only: UUID | None = None, *, skip_locked: bool = True) -> int:
         """Commit one batch, or `only` one intent. If the database rejects a value, retry each intent separately."""
         intents: list[WaitingIntent] = []
         blocked: set[UUID] = set()
 
         async def publish(connection: Connection) -> tuple[int, list[RefusedIntent]]:
             nonlocal intents, blocked
-            intents = await self._take(connection, tenant, only)
+            take = self._take_unlocked if skip_locked else take_intents
+            intents = await take(connection, tenant, only=only)
             blocked = await postpone_blocked(connection, tenant, [intent.delivery for intent in intents])
             return await self._publish(connection, tenant, [each for each in intents if each.delivery not in blocked])
 
@@ -301,9 +300,9 @@ class Relay:
             if is_persistent(error):
                 raise
             if only is None:
-                count = 0
+                count, relay_one = 0, partial(self._relay, tenant, skip_locked=skip_locked)
                 # Stop at an intent that another relay has taken, because the next intent would overtake it.
-                while count < len(intents) and await self._relay(tenant, intents[count].delivery):
+                while count < len(intents) and await relay_one(intents[count].delivery):
                     count += 1
                 return count
             enqueued, refused = 0, await self._database.transact(refuse, tenant=tenant)
@@ -317,13 +316,13 @@ class Relay:
                 _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
         return enqueued + len(refused) + len(blocked)
 
-    async def _take(self, connection: Connection, tenant: str, only: UUID | None) -> list[WaitingIntent]:
+    async def _take_unlocked(self, connection: Connection, tenant: str, only: UUID | None) -> list[WaitingIntent]:
         """Take a batch without the projects that a locked destination stalls."""
         intents, skipped, batch_s = list[WaitingIntent](), set[str](), time.monotonic()
         for _ in range(MAX_TAKES):
             intents = await take_intents(connection, tenant, only=only, skipped=list(skipped))
             names = {(each.project, each.destination) for each in intents}
-            locks = await find_locks(connection, tenant, names) if names and self.skips_locked else []
+            locks = await find_locks(connection, tenant, names) if names else []
             stalled = {lock.project for lock in locks if not self._should_wait(tenant, lock, batch_s)}
             if not stalled:
                 break

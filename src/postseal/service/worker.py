@@ -47,8 +47,7 @@ class Delivery:
 
         Raises Unavailable, or TimeoutError if the batch times out.
         """
-        self.relay.skips_locked = False  # No later round follows.
-        await self.relay.once()
+        await self.relay.once(skip_locked=False)  # No later round follows.
         await self.relay.serve_broadcasts()
         await self.pusher.once()
         return await self.worker.run_once()

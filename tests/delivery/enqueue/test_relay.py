@@ -571,7 +571,7 @@ async def test_tenants_share_the_relay_by_time(relay: Relay, monkeypatch: pytest
         used_s[tenant] += costs_s[tenant]
         return [1] if costs_s[tenant] else []
 
-    async def serve_intents(tenant: str) -> int:
+    async def serve_intents(tenant: str, **_: object) -> int:
         return len(await serve(tenant))
 
     monkeypatch.setattr("postseal.delivery.relay.time", Mock(monotonic=lambda: sum(used_s.values())))
