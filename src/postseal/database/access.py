@@ -43,7 +43,6 @@ from postseal.database.session import (
     require_target,
 )
 from postseal.database.transaction import (
-    CATALOG_PATH,
     DATABASE_DEADLINE_S,
     IDLE_IN_TRANSACTION_TIMEOUT,
     SET_CATALOG_PATH,
@@ -422,7 +421,6 @@ class Reaper:
 
 async def _fetch(connection: Connection, query: LiteralString, parameters: dict[str, bytes]) -> list[tuple[Any, ...]]:
     # Behind a pooler, the session has the default search path. This setting lasts for one exchange.
-    set_path = Statement(f"SELECT pg_catalog.set_config('search_path', '{CATALOG_PATH}', true)")
-    calls = [set_path(), Statement(query)(**parameters)]
+    calls = [Statement(SET_CATALOG_PATH)(), Statement(query)(**parameters)]
     _, result = await within_deadline(connection, exchange(connection, calls), CHECK_DEADLINE_S)
     return result.rows

@@ -47,7 +47,8 @@ SET_SEARCH_PATH: LiteralString = f"SET LOCAL search_path = {SEARCH_PATH}"
 # An application may create functions, operators and types in `public`. With the default search path, almost any
 # statement could resolve a name to one of them, and run the application's code with our privileges (CVE-2018-1058).
 CATALOG_PATH: LiteralString = "pg_catalog, pg_temp"
-SET_CATALOG_PATH: LiteralString = f"SET LOCAL search_path = {CATALOG_PATH}"
+SET_CATALOG_PATH: LiteralString = f"SELECT pg_catalog.set_config('search_path', '{CATALOG_PATH}', true)"
+"""Unlike SET LOCAL, this causes no warning in an exchange without BEGIN."""
 # With `row_security` off, row-level security causes an error. Otherwise a hidden row, such as a legal hold, would look
 # absent. The policies of `intents` need the setting on. A role that reads `intents` therefore gets it on, unless
 # row-level security restricts the role on another table. Unlike pg_class, pg_depend has an index on the schema.
