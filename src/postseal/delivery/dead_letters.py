@@ -164,6 +164,7 @@ class DeadLetterCount(MatchCount):
     "GET",
     *admin_paths("dead-letters/count"),
     checks_projects=True,
+    counts_matches=True,
     command="dead-letter count [TENANT] [PROJECT]",
     show=format_count,
 )

@@ -127,6 +127,7 @@ async def _count_by_project(operator: Operator, request: IntentFilter) -> list[_
     "GET",
     *admin_paths("intents/count"),
     checks_projects=True,
+    counts_matches=True,
     command="intent count [TENANT] [PROJECT]",
     show="{count}",
 )

@@ -142,7 +142,7 @@ SELECT count(*) FROM (
 """.replace("{scope}", IN_SCOPE)
 
 
-@operation("GET", *admin_paths("deliveries/count"), checks_projects=True)
+@operation("GET", *admin_paths("deliveries/count"), checks_projects=True, counts_matches=True)
 async def count_pending(operator: Operator, request: PendingDeliveries) -> MatchCount:
     """Count deliveries that are pending or in flight, including the unsigned commands of broadcasts."""
     scope = Scope.of(operator, request.project, request.destination)

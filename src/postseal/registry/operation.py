@@ -575,6 +575,8 @@ class Operation(Generic[In, Out]):
     """If False, the function opens its own transactions with `Operator.transact`."""
     resumable: bool = False
     """A failure can leave the change partly done, and the same request completes it. The error says so."""
+    counts_matches: bool = False
+    """The function counts the rows that a bulk change would affect."""
     may_do_nothing: bool = False
     """If False, an atomic POST that wrote no audit event counts as a bug and is rolled back."""
     changes_state: bool = True
@@ -639,7 +641,7 @@ class Operation(Generic[In, Out]):
     @property
     def is_bulk(self) -> bool:
         """Whether a request without a project changes or counts the matches in all of the operator's projects."""
-        return "project" in self.fields and (self.resumable or hasattr(self.result_type, "count"))
+        return "project" in self.fields and (self.resumable or self.counts_matches)
 
     def request_from(self, other: Request) -> In:
         """Build a request from the fields that it shares with another operation's request."""
