@@ -94,7 +94,7 @@ def run(measured_site: Site, seconds: float, rounds: int, warm_up: float, expire
             raise RuntimeError("nothing had expired any more before the measurement ended: --expired is too low")
         sweeping.append(result)
     command = [POSTSEAL, "sweep", "--once", "--json", "--data-dir", str(measured_site.home)]
-    rest = json.loads(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
+    rest = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout)
     if left := count(access):
         raise RuntimeError(f"{left} expired payloads are left")
     return {
@@ -127,7 +127,7 @@ def measure_at_half_rate(
 def running_sweep(home: Path) -> Generator[None]:
     """A `postseal sweep` that runs until the block ends."""
     command = [POSTSEAL, "sweep", "--json", "--data-dir", str(home)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None
             if not process.stdout.readline():
