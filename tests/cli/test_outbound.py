@@ -166,6 +166,22 @@ def test_a_failed_test_names_its_status(outbound: Cli, monkeypatch: pytest.Monke
     assert "(status_4xx, HTTP 404)" in outbound("destination", "test", "acme", "apollo", "orders").err
 
 
+def test_commands_mention_send_now_while_a_retry_waits(
+    outbound: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.delivery.push.http.HttpSender.send", AsyncMock(return_value=AttemptResult()))
+    orders = ("acme", "apollo", "orders")
+    outbound("destination", "create", *orders, "--mode", "push", "--url", "https://127.0.0.1:9/")
+    assert outbound("key", "create", "acme").code == 0
+    delivery = enqueued(outbound, "--data", data())["delivery"]
+    commands = [("destination", "test", *orders), ("delivery", "show", "acme", delivery)]
+    assert ["send-now" in outbound(*each).text for each in commands] == [False, False]
+    with as_owner(access) as owner:
+        owner.execute("UPDATE queue SET stage = 'retry', attempt = 1, code = 'status_5xx', due_at = now() + '1 hour'")
+        owner.execute("UPDATE destination_health SET failing_since = now(), last_code = 'status_5xx'")
+    assert ["send-now" in outbound(*each).text for each in commands] == [True, True]
+
+
 def test_commands_say_that_a_destination_is_disabled(outbound: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     results = [AttemptResult(), AttemptResult(Code.GONE)]
     monkeypatch.setattr("postseal.delivery.push.http.HttpSender.send", AsyncMock(side_effect=results))

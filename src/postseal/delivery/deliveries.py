@@ -451,6 +451,8 @@ def _view(delivery: Document) -> View:
     record = {name: value for name, value in delivery.items() if value is not None and name not in hidden}
     if "why" in record:
         record["why"] = record["why"]["sentence"]
+        if delivery["why"]["code"] == Wait.BACKING_OFF:
+            record["advice"] = "After fixing the cause, skip the wait with `postseal delivery send-now`."
     if delivery["state"] in ("pending", "delivering"):  # The limit would confuse: refunds and redrives raise it.
         record["attemptsLeft"] = delivery["attemptLimit"] - delivery["attempt"]
     attempts = delivery["attempts"]

@@ -639,6 +639,7 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
 
 _CHECK_THE_SERVER: Final = "the server's proxy, network or clock may be the cause: run this test there for details"
 _STILL_DISABLED: Final = "The destination is disabled: its deliveries wait for `postseal destination enable`."
+_STILL_WAITING: Final = "Deliveries wait for a retry: skip the wait with `postseal delivery send-now --all`."
 _running_tests: list[str] = []  # The tenant of each test.
 
 
@@ -650,6 +651,7 @@ class TestResult(Result, omit_defaults=True):
     status: int | None = None
     advice: str | None = None
     disabled: bool = False
+    has_retries: bool = False
 
 
 def _test_failure(result: Document) -> str | None:
@@ -662,7 +664,9 @@ def _test_failure(result: Document) -> str | None:
 
 def _test_view(result: Document) -> View:
     lines: list[View] = [f"the test of destination {result['destination']} succeeded"] if result["delivered"] else []
-    return [*lines, _STILL_DISABLED] if result.get("disabled") else lines
+    if result.get("disabled"):
+        return [*lines, _STILL_DISABLED]
+    return [*lines, _STILL_WAITING] if result["delivered"] and result.get("hasRetries") else lines
 
 
 @operation(
@@ -705,15 +709,15 @@ def _advise(result: AttemptResult, url: str, *, is_local: bool) -> str | None:
 
 
 async def _probe(operator: Operator, name: DestinationName) -> TestResult:
-    async def begin(operator: Operator) -> tuple[int, DeploymentKey]:
+    async def begin(operator: Operator) -> tuple[int, Destination, DeploymentKey]:
         row = await _find(operator, name, lock=False, push_only=True)
         await _audit(operator, "destination.test", name)
-        return row.stream, await load_key(operator)
+        return row.stream, await _describe(operator, row.stream), await load_key(operator)
 
     tenant, database = operator.tenant, operator.delivery_database
     if database is None:
         raise RuntimeError("reading secrets needs the delivery role")
-    stream, key = await operator.transact(begin)
+    stream, destination, key = await operator.transact(begin)
     targets = await database.transact(lambda connection: read_targets(connection, tenant, [stream]), tenant=tenant)
     target = targets[stream]
     if target.url is None:
@@ -727,4 +731,5 @@ async def _probe(operator: Operator, name: DestinationName) -> TestResult:
             PushRequest(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1, is_test=True)
         )
     advice = _advise(result, target.url, is_local=operator.is_local)
-    return TestResult(result.delivered, result.code, result.status, advice, target.disabled)
+    has_retries = destination.pending > 0 and destination.failing_since_ms is not None
+    return TestResult(result.delivered, result.code, result.status, advice, target.disabled, has_retries)
