@@ -4,7 +4,7 @@ A restore can give a position to another event. Each item therefore has a `check
 appended. A reader sends the check back with its position, and a mismatch is refused.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from itertools import islice
 from math import ceil
@@ -196,11 +196,19 @@ class FeedReader:
     """Reads a feed as the ingest role. The caller has authorised the project.
 
     Methods raise Unavailable, and Refused (`position_lost`) for a position that a restore or a failover has undone.
+    `on_query` runs after each wait for a connection, and can refuse the read.
     """
 
     def __init__(
-        self, database: Database, feed: FeedKey, selection: Selection = EVERYTHING, *, with_envelopes: bool = False
+        self,
+        database: Database,
+        feed: FeedKey,
+        selection: Selection = EVERYTHING,
+        *,
+        with_envelopes: bool = False,
+        on_query: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_query = on_query
         self._database = database
         self._feed = feed
         self._selection = selection
@@ -317,6 +325,7 @@ class FeedReader:
 
     async def _fetch(self, call: Call) -> list[tuple[Any, ...]]:
         async def read_feed(connection: Connection) -> list[tuple[Any, ...]]:
+            self._on_query()
             async with first_round_trip(connection):  # A read can be repeated on another connection.
                 return (await in_one_exchange(connection, [call], self._feed.tenant))[0].rows
 

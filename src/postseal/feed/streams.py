@@ -4,6 +4,7 @@ The router has checked the caller's role and project. A device can read only its
 Functions raise AdminError (`not_found`) and Unavailable.
 """
 
+from collections.abc import Callable
 from typing import Literal, LiteralString
 
 from msgspec import UNSET, Raw, Struct, UnsetType, field
@@ -86,11 +87,22 @@ ORDER BY sequence LIMIT %s
 
 
 async def read_page(
-    database: Database, caller: VerifiedIdentity, project: str, producer: str, *, after: int, limit: int
+    database: Database,
+    caller: VerifiedIdentity,
+    project: str,
+    producer: str,
+    *,
+    after: int,
+    limit: int,
+    on_query: Callable[[], None] = lambda: None,
 ) -> Page:
-    """Return up to `limit` items that follow the sequence `after`. Below the cursor, every gap is a closed range."""
+    """Return up to `limit` items that follow the sequence `after`. Below the cursor, every gap is a closed range.
+
+    `on_query` runs after the wait for a connection, and can refuse the read.
+    """
 
     async def work(connection: Connection) -> Page:
+        on_query()
         stream = await _find(connection, caller, project, producer)
         key, through = stream.key, stream.cursor.contiguous
         cursor = await connection.execute(LIST_SEQUENCES, (key.tenant, key.stream, after, through, limit))

@@ -218,10 +218,10 @@ class FeedEndpoints:
         """
         query: PageQuery = request.query
         feed, waiting, authenticator = _feed(request), self._service.waiting, self._service.authenticator
-        deadline_s = time.monotonic() + query.wait
+        deadline_s, admit = time.monotonic() + query.wait, partial(authenticator.require_no_debt, request.caller)
 
         async def read(after: int, check: str) -> FeedPage:
-            reader = FeedReader(self._service.reads, feed, selection, with_envelopes=query.envelope)
+            reader = FeedReader(self._service.reads, feed, selection, with_envelopes=query.envelope, on_query=admit)
             try:
                 return await reader.read(after, check, query.limit)
             finally:  # Charge for a refused position too, because the scan has already run.
@@ -239,11 +239,11 @@ class FeedEndpoints:
                     break
                 try:
                     authenticator.take_permits(request.caller, CALL_PERMITS)
+                    if on_wake:
+                        await on_wake()
+                    page = await read(page.next, page.check)
                 except RateLimited:
                     break  # Return the empty page instead of 429, because its `next` saves the progress of the scan.
-                if on_wake:
-                    await on_wake()
-                page = await read(page.next, page.check)
                 waiter.after = page.next
         return page
 

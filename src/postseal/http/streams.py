@@ -55,6 +55,7 @@ class StreamEndpoints:
     def __init__(self, service: Service) -> None:
         self._database = service.reads
         self._waiting = service.waiting
+        self._authenticator = service.authenticator
 
     def routes(self, router: Router) -> list[Route]:
         """Return the routes."""
@@ -82,7 +83,8 @@ class StreamEndpoints:
     async def list_envelopes(self, request: ApiRequest[EnvelopesQuery, Nothing]) -> EnvelopePage:
         """List the envelopes of a stream. Set `wait` to long-poll for new ones."""
         query, deadline_s = request.query, time.monotonic() + request.query.wait
-        read = partial(streams.read_page, self._database, request.caller, request.project, request.path["producer"])
+        producer, admit = request.path["producer"], partial(self._authenticator.require_no_debt, request.caller)
+        read = partial(streams.read_page, self._database, request.caller, request.project, producer, on_query=admit)
         page = await read(after=query.after, limit=query.limit)
         if query.wait and not page.items:
             with self._waiting.register(page.stream.key, query.after, request.caller) as waiter:
