@@ -358,6 +358,16 @@ class RateLimiter:
         bucket.tokens = max(-float(self.rate.burst), bucket.tokens - permits)
         self.granted.permits += permits
 
+    @contextmanager
+    def charging_cpu(self, key: str, s_per_permit: float) -> Generator[None]:
+        """Charge for the processor time of a block that does not await. A short block is free."""
+        began_s = time.thread_time()
+        try:
+            yield
+        finally:
+            if permits := int((time.thread_time() - began_s) / s_per_permit):
+                self.charge(key, permits)
+
     def refund(self, key: str, permits: int = 1) -> None:
         """Refund permits."""
         bucket = self._refill(key)

@@ -25,6 +25,7 @@ from postseal.delivery import broadcasts
 from postseal.errors import Reason, Unavailable
 from postseal.limits import Rate, RateLimiter
 from postseal.registry import authentication
+from postseal.registry.kind_schemas import infer_schema
 from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
@@ -201,6 +202,54 @@ def test_data_that_is_slow_to_encode_costs_more(publisher: Publisher, monkeypatc
     monkeypatch.setattr(time, "thread_time", partial(next, itertools.count(step=0.1)))
     assert publisher.send(delivery() | {"data": {"a": [1e-7] * 200}}).reason == "payload_invalid"
     assert publisher.send().status == 429
+
+
+def add_kind(publisher: Publisher) -> str:
+    """Add a custom kind without members, and return its name."""
+    body = {"schema": infer_schema([{"kind": "jobs.run"}])}
+    assert publisher.post("/v1/admin/kinds", body, credential=publisher.credential("operator")).status == 200
+    return "jobs.run"
+
+
+def test_a_slow_schema_costs_only_its_sender_more(publisher: Publisher, monkeypatch: pytest.MonkeyPatch) -> None:
+    kind = add_kind(publisher)
+    monkeypatch.setattr(time, "thread_time", partial(next, itertools.count(step=0.1)))
+    assert [publisher.send(delivery(kind=kind, data={})).status for _ in range(2)] == [201, 429]
+    assert publisher.send(credential=publisher.credential("sender")).status == 201
+
+
+def test_a_slow_schema_makes_a_small_event_cost_more(publisher: Publisher, monkeypatch: pytest.MonkeyPatch) -> None:
+    device = enrol(publisher.site.access, tenant=publisher.tenant)
+    message = post(device.token.reveal(), device.envelope(1, data={"kind": add_kind(publisher)}))
+    monkeypatch.setattr(time, "thread_time", partial(next, itertools.count(step=10)))
+    assert [publisher.site.ask(message).status for _ in range(2)] == [201, 429]
+
+
+@pytest.mark.parametrize("path", ["events", "streams/pump/envelopes"])
+def test_a_queued_read_is_refused_once_its_caller_is_in_debt(
+    publisher: Publisher, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: 500 concurrent reads were all admitted before the first one was charged for its page."""
+    enrol(publisher.site.access, "pump", tenant=publisher.tenant)
+    credential, exchange = publisher.credential("consumer"), Database.exchange
+
+    async def exchange_after_other_reads(*arguments: Any, **options: Any) -> Any:
+        if options["tenant"] == publisher.tenant:
+            monkeypatch.setattr(RateLimiter, "_refill", Mock(return_value=Mock(tokens=-1)))
+        return await exchange(*arguments, **options)
+
+    monkeypatch.setattr(Database, "exchange", exchange_after_other_reads)
+    assert publisher.read(f"/v1/projects/apollo/{path}", credential=credential).status == 429
+
+
+def test_a_poll_of_a_command_does_not_parse_its_payload(publisher: Publisher) -> None:
+    """Regression: 100 long polls of large commands took most of a database core."""
+    publisher.also("pump", mode="pull")
+    path, body = "/v1/projects/apollo/commands", {"device": "pump", "kind": add_kind(publisher), "data": {}}
+    command = publisher.post(path, body, idempotency_key="k").document["command"]
+    with as_owner(publisher.site.access) as owner:
+        owner.execute("UPDATE payloads SET payload = 'no JSON' WHERE tenant = %s", [publisher.tenant])
+    assert publisher.read(f"{path}/{command}", credential=publisher.credential("sender")).document["kind"] == "jobs.run"
 
 
 def test_an_envelope_that_is_slow_to_check_costs_more(publisher: Publisher, monkeypatch: pytest.MonkeyPatch) -> None:

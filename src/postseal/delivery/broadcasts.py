@@ -136,7 +136,7 @@ async def accept(
         "key": key,
         "content_hash": content_hash,
         "account": account,
-        "request": msgspec.json.encode(msgspec.structs.replace(request, is_command=True, canonical=b"")),
+        "request": msgspec.json.encode(msgspec.structs.replace(request, is_command=True, caller="", canonical=b"")),
         "names": arrays.texts(names),
         "is_for_all": devices is None,
         "limit": MAX_DEVICES + 1,

@@ -43,7 +43,7 @@ from postseal.delivery.store import (
     new_id,
 )
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
-from postseal.limits import pause_if_busy, share_of
+from postseal.limits import current_caller, pause_if_busy, share_of
 from postseal.logs import Throttle
 from postseal.registry import signing_keys
 from postseal.registry.kind_schemas import kinds_of
@@ -134,6 +134,8 @@ class DeliveryRequest(Struct, frozen=True, kw_only=True):
     """Whether the destination must be a device."""
     delivery: UUID = field(default_factory=new_id)
     traceparent: str | None = field(default_factory=tracing.current_traceparent)
+    caller: str = field(default_factory=current_caller.get)
+    """The rate limit key of the caller that pays for the validation, if any."""
     canonical: bytes = b""
     """The canonical JSON of `data`, if the caller has encoded it. This shortens the transaction's locks."""
 
@@ -200,6 +202,8 @@ class Outbox:
     kinds: Kinds
     attempt_limit: int
     on_commit: Callable[[str, Sequence[Enqueued]], None] = lambda _tenant, _new: None
+    charging_cpu: Callable[[str], AbstractContextManager[object]] = nullcontext
+    """Takes a caller's rate limit key, and wraps the validation of that caller's payload."""
     gate: WriteGate = dataclasses.field(default_factory=WriteGate)
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     tenant_kinds: TenantKinds = dataclasses.field(default_factory=TenantKinds)
@@ -341,17 +345,15 @@ class Outbox:
         attempt_limit: int | None = None,
         expires_at_ms: int | None = None,
         is_sender: bool = False,
-        charging: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> Enqueued:
         """Commit an envelope that the sender signed with an active or retiring key of the tenant. Raises Refused.
 
         The envelope must have the destination's next sequence. Repeating an envelope returns the original delivery.
-        `charging` wraps the parsing and validation of the payload, so that the caller can charge for their time.
         """
         if problem := _check_options(attempt_limit, expires_at_ms):
             raise Refused(Reason.REQUEST_INVALID, problem)
         self.gate.require_open()
-        with charging():
+        with self.charging_cpu(current_caller.get()):
             envelope = unwrap(body, self.max_payload_bytes)
             name, ids, kind = _read_address(parse_payload(envelope.payload), tenant, project)
         await pause_if_busy(tenant)
@@ -372,7 +374,7 @@ class Outbox:
                 raise Refused(Reason.PAYLOAD_INVALID, problem)
             if original:  # A repeat is not validated again, because its kind may have changed.
                 return _result(original, name, ids.idempotency_key)
-            with charging():
+            with self.charging_cpu(current_caller.get()):
                 open_delivery(envelope.payload, kinds)
             _require_unused(found)
             if destination.is_retired:
@@ -393,6 +395,7 @@ class Outbox:
                 content_hash=envelope.identity,
                 event_identity=envelope.identity,
                 keyid=envelope.keyid,
+                kind=kind,
                 payload=envelope.payload,
                 signature=envelope.signature,
                 mode=destination.mode,
@@ -541,7 +544,8 @@ class _Batch:
             data=msgspec.Raw(data),
         )
         try:
-            payload = encode_payload(event, self.kinds, self.max_payload_bytes)
+            with self.outbox.charging_cpu(request.caller) if self.kinds else nullcontext():  # Only schemas are slow.
+                payload = encode_payload(event, self.kinds, self.max_payload_bytes)
         except ValueError as error:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         lifetime_s = request.expires_in_s
@@ -566,6 +570,7 @@ class _Batch:
             content_hash=content_hash,
             event_identity=envelope.identity,
             keyid=envelope.keyid,
+            kind=request.data["kind"],
             payload=payload,
             signature=envelope.signature,
             mode=destination.mode,

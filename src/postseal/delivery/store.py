@@ -72,6 +72,7 @@ class DeliveryRow(Struct, frozen=True, gc=False):
     project: str
     account: str
     correlation_id: UUID = field(default_factory=new_id)
+    kind: str | None = None
     replace_key: str | None = None
     traceparent: str | None = None
 
@@ -297,10 +298,10 @@ WITH inserted AS (
          AS n (stream, sequence, delivery, event_id, idempotency_key, content_hash, event_identity, keyid, expires_at,
                replace_key)
 ), stored AS (
-    INSERT INTO payloads (tenant, stream, sequence, payload, signature, delivery, keyid, traceparent)
+    INSERT INTO payloads (tenant, stream, sequence, payload, signature, delivery, keyid, traceparent, kind)
     SELECT %(tenant)s::text, n.*
     FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(payload)s::bytea[], %(signature)s::bytea[],
-                %(delivery)s::uuid[], %(keyid)s::text[], %(traceparent)s::text[]) AS n
+                %(delivery)s::uuid[], %(keyid)s::text[], %(traceparent)s::text[], %(kind)s::text[]) AS n
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, mode, due_at, attempt_limit, expires_at)
     SELECT %(tenant)s::text, n.stream, n.sequence, n.mode, least(clock_timestamp(), n.expires_at), n.attempt_limit,
@@ -349,6 +350,7 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
         "payload": arrays.byteas([row.payload for row in rows]),
         "signature": arrays.byteas([row.signature for row in rows]),
         "traceparent": arrays.texts([row.traceparent for row in rows]),
+        "kind": arrays.texts([row.kind for row in rows]),
         "mode": arrays.texts([row.mode for row in rows]),
         "attempt_limit": arrays.int8s([row.attempt_limit for row in rows]),
         "expires_at": arrays.timestamps([from_milliseconds(row.expires_at_ms) for row in rows]),

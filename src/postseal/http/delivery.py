@@ -5,8 +5,7 @@ A delivery is signed and committed before the response, so a 200 or 201 survives
 
 import re
 import time
-from collections.abc import Collection, Generator
-from contextlib import contextmanager
+from collections.abc import Collection
 from functools import partial
 from typing import Annotated, Any, Literal
 from uuid import UUID
@@ -66,7 +65,6 @@ from postseal.wire.payload import LATEST_MS, describe_excess, describe_reserved
 SMALL_BATCH_BYTES = 64 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
-CPU_S_PER_PERMIT = 0.000_125
 """Processor time that costs one permit."""
 FIRST_POLL_S = 0.02
 LONGEST_POLL_S = 1.0
@@ -239,7 +237,6 @@ class SenderEndpoints:
                 attempt_limit=limit,
                 expires_at_ms=expiry,
                 is_sender=True,
-                charging=partial(self._charging, caller),
             )
         elif request.query != EnvelopeOptions():
             raise Refused(Reason.REQUEST_INVALID, "put attemptLimit and expiresAtMs in the JSON body, not in the query")
@@ -418,19 +415,10 @@ class SenderEndpoints:
     def _encode(self, caller: VerifiedIdentity, data: dict[str, Any]) -> bytes:
         """Return canonical JSON, and charge for the time, because some numbers encode slowly. Raises Refused."""
         try:
-            with self._charging(caller):
+            with self._service.authenticator.charging_cpu(caller_key(caller)):
                 return canonical_json(data)
         except ValueError as error:
             raise Refused(Reason.PAYLOAD_INVALID, str(error)) from None
-
-    @contextmanager
-    def _charging(self, caller: VerifiedIdentity) -> Generator[None]:
-        """Charge the caller for the processor time of a block that does not await."""
-        began_s = time.thread_time()
-        try:
-            yield
-        finally:
-            self._service.authenticator.charge_caller(caller, int((time.thread_time() - began_s) / CPU_S_PER_PERMIT))
 
 
 def _decode_deliveries(raw: bytes) -> NewDelivery | NewDeliveries:

@@ -207,9 +207,11 @@ class Inbox:
             signer = await self._find_signer(caller, project, envelope.keyid)  # 3
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
-            kind = run(lambda: parsed.custom_kind)  # 4, beginning with the canonical form
-            kinds = await self._find_kind(caller, kind, unknown_kinds) if kind else NO_KINDS
-            event = run(validate_event, parsed, kinds)
+            if kind := run(lambda: parsed.custom_kind):  # 4, beginning with the canonical form
+                kinds = await self._find_kind(caller, kind, unknown_kinds)
+                event = self._run_charged(caller, validate_event, parsed, kinds)  # A schema can be slow on little data.
+            else:
+                event = run(validate_event, parsed)
             if isinstance(event.data, CommandResult):
                 await self._require_own_command(caller, project, event.data, names.idempotency_key)
         except Refused as refused:
@@ -261,12 +263,8 @@ class Inbox:
 
     def _run_charged(self, caller: VerifiedIdentity, check: Callable[..., T], *arguments: object) -> T:
         """Run a check and charge for its time, because some values take far longer than their size suggests."""
-        began_s = time.thread_time()
-        try:
+        with self.limiter.charging_cpu(caller_key(caller), CPU_S_PER_PERMIT):
             return check(*arguments)
-        finally:
-            if permits := int((time.thread_time() - began_s) / CPU_S_PER_PERMIT):
-                self.limiter.charge(caller_key(caller), permits)
 
     async def _find_signer(self, caller: VerifiedIdentity, project: str, keyid: str) -> Signer:
         """Look up the key and the stream, only within the caller's tenant and device."""

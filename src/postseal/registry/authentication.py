@@ -19,7 +19,7 @@ import hashlib
 import hmac
 import math
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import LiteralString, Protocol
@@ -56,6 +56,7 @@ CALLS = Rate(per_s=2000, burst=20_000)
 CALL_PERMITS = 5
 """The fixed cost of a call."""
 BYTES_PER_PERMIT = 4096
+CPU_S_PER_PERMIT = 0.000_125
 """Bytes of request or response body that cost one more permit."""
 OPERATOR_LIMITED = "too many requests: an operator's requests also count by their duration, so send fewer at once"
 COPIES_LIMITED = "the tenant's earlier broadcasts had too much data in total: retry later. Other calls still work"
@@ -212,6 +213,10 @@ class Authenticator:
     def charge_caller(self, caller: VerifiedIdentity, permits: float) -> None:
         """Charge cost that was not known in advance. A negative balance refuses the next calls."""
         self.calls.charge(caller_key(caller), permits)
+
+    def charging_cpu(self, key: str) -> AbstractContextManager[None]:
+        """Charge the caller with this `caller_key`, if any, for the processor time of a block that does not await."""
+        return self.calls.charging_cpu(key, CPU_S_PER_PERMIT) if key else nullcontext()
 
     def require_no_debt(self, caller: VerifiedIdentity) -> None:
         """Raise RateLimited if the balance is negative.

@@ -118,7 +118,11 @@ async def running_service(
         for project, destination in {(each.project, each.destination) for each in new}:
             pulling.wake(tenant, project, destination)
 
-    outbox = replace(outbox_of(settings, delivery, signing_keys), on_commit=on_commit, gate=gate)
+    authenticator = Authenticator(
+        verifier or TokenVerifier(ingest), Rate(settings.peer_permits_per_s, settings.peer_burst), clock
+    )
+    outbox = outbox_of(settings, delivery, signing_keys)
+    outbox = replace(outbox, on_commit=on_commit, charging_cpu=authenticator.charging_cpu, gate=gate)
 
     waiting = LongPolls(reads, notify, limit=settings.max_waiting_reads)
 
@@ -138,9 +142,6 @@ async def running_service(
     )
     committer = Committer(new_connection, connections=settings.commit_connections, metrics=metrics)
     presence = Presence(ingest)
-    authenticator = Authenticator(
-        verifier or TokenVerifier(ingest), Rate(settings.peer_permits_per_s, settings.peer_burst), clock
-    )
     inbox = Inbox(
         sync_rate=sync_rate,
         database=ingest,

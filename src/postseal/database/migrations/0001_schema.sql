@@ -489,6 +489,8 @@ CREATE TABLE payloads (
     keyid      text COLLATE "C",
     -- The trace span in which the row was stored, if it was sampled. Deliveries and webhooks continue that trace.
     traceparent text,
+    -- Set for deliveries only, so that a poll of a command need not parse its payload.
+    kind       text COLLATE "C",
     PRIMARY KEY (tenant, stream, sequence)
 );
 -- A payload stays in its row if it fits a page after compression, which avoids writes to the TOAST table and its index.
@@ -813,8 +815,7 @@ GRANT SELECT, INSERT ON deliveries TO {prefix}_delivery;
 GRANT SELECT (tenant, stream, delivery, event_identity) ON deliveries TO {prefix}_ingest;
 
 -- The admin role cannot read payloads. This function reveals only a command's kind and its result: the device's event
--- with the idempotency key `result:<event identity>`. Escaped NULs are replaced, because the JSON operators refuse
--- them.
+-- with the idempotency key `result:<event identity>`.
 CREATE FUNCTION read_command(
     wanted_tenant text, wanted_project text, wanted_device text, wanted_stream bigint, wanted_sequence bigint,
     wanted_identity bytea, OUT kind text, OUT answered_at timestamptz, OUT result bytea
@@ -823,10 +824,8 @@ DECLARE
     result_key bytea := convert_to('result:' || encode(wanted_identity, 'hex'), 'UTF8');
     key_hash uuid := encode(substr(sha256(result_key), 1, 16), 'hex');
 BEGIN
-    SELECT replace(convert_from(p.payload, 'UTF8'), E'\\u0000', E'\\u0020')::json #>> ARRAY['data', 'kind'] INTO kind
-    FROM payloads p
-    WHERE p.tenant = wanted_tenant AND p.stream = wanted_stream AND p.sequence = wanted_sequence
-      AND p.delivery IS NOT NULL;
+    SELECT p.kind INTO kind FROM payloads p
+    WHERE p.tenant = wanted_tenant AND p.stream = wanted_stream AND p.sequence = wanted_sequence;
 
     SELECT i.accepted_at, p.payload INTO answered_at, result
     FROM (
