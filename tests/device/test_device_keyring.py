@@ -18,12 +18,12 @@ from plane import BOOT_ID, Opened, Plane, require_once, run_program, send
 
 from postseal.cli import own_device
 from postseal.device import Device, Event, HomeUnusable, background, enrolment
+from postseal.device.batches import Verdict
 from postseal.device.home import FileLock, Home
 from postseal.device.identity import KEYRING_SERVICE, KeyStore, read_identity
 from postseal.device.repair import list_losses
 from postseal.device.results import Result
 from postseal.device.store import Store
-from postseal.device.sync import _abandon
 from postseal.errors import KeyUnusable, Reason, Refused
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from until import WAIT_LIMIT_S, until
@@ -432,22 +432,33 @@ def frozen(kept_home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch) -> 
     thaw()
 
 
-def test_a_stopped_sync_names_the_keyring_that_its_upload_waits_for(
-    kept_home: Path, opened: Opened, frozen: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_a_stopped_sync_leaves_its_upload_at_the_keyring_and_says_so(
+    kept_home: Path, opened: Opened, frozen: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, is_connected: bool
 ):
-    """The first Ctrl-C ends the sync, and the second one ends the wait for the upload's thread."""
+    """Regression: the sync outlasted SIGTERM. After a late unlock, the upload lacks the lock, and must not write."""
 
     def interrupt(*_: object) -> None:
         until(lambda: frozen.waiting)
         raise KeyboardInterrupt
 
+    verdict = Verdict(reason="payload_invalid", type="/problems/payload_invalid")  # Its filler needs a signature.
+    monkeypatch.setattr("postseal.device.sender.post_batch", lambda *_: ([verdict], 0))
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.0)
     device = opened(kept_home)
-    upload = threading.Thread(target=device.rotate_key)
-    job = Mock(thread=upload, http=Mock(close=interrupt))
-    monkeypatch.setattr(device, "_sync_now", lambda *_: upload.start() or _abandon([job]))
-    with pytest.raises(KeyboardInterrupt):
-        device.sync()
-    assert "waited for the system's keyring" in str(Home(kept_home).conditions.current())
+    before = device.outbox.streams()
+    if is_connected:
+        with device.connected():
+            until(lambda: frozen.waiting)
+    else:
+        monkeypatch.setattr("postseal.device.sync.ROUND_S", 0.0)
+        monkeypatch.setattr(device._workers.upkeep, "start", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            device.sync()
+    assert frozen.waiting[0].is_alive()
+    assert "waited for the system's keyring. Answer its" in str(Home(kept_home).conditions.get("sending"))
+    frozen.thaw()
+    assert device.outbox.streams() == before
 
 
 def test_a_run_that_is_stopped_elsewhere_does_not_blame_the_keyring(

@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping
+from concurrent.futures import CancelledError
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, fields
 from functools import partial
@@ -24,7 +25,7 @@ from postseal.device.logs import log
 from postseal.device.repair import Row, select_all
 from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request, try_each
 from postseal.device.store import Store, retry_repaired
-from postseal.device.system import call_within, register_at_fork, start_timer
+from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
 from postseal.errors import (
     DeviceError,
     HomeUnusable,
@@ -156,6 +157,7 @@ class KeyStore:
                 key = SigningKey(base64.b64decode(self._read_from_keyring(keyid)))
             if key.keyid != keyid:
                 raise ValueError("wrong key id")
+            return self._cache.setdefault(keyid, key)
         except NotPrivate as error:
             advice = "Once the file is private, `postseal device rotate-key` replaces the key. It needs no new code."
             raise KeyUnreadable(f"the private key {source} is not used: {error}", advice) from None
@@ -166,7 +168,10 @@ class KeyStore:
             raise failure(f"the private key {source} cannot be read: {error.strerror}", advice) from None
         except ValueError:
             raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
-        return self._cache.setdefault(keyid, key)
+        finally:
+            # A sync releases its lock without waiting for the keyring, so its stopped job must change nothing more.
+            if self._keyring and (stop := thread_state().get("job_stop")) and stop.is_set():
+                raise CancelledError  # Callers would take a DeviceError for a missing key, and continue.
 
     def find_promptly(self, keyid: str) -> SigningKey:
         """Like `find`, but raise HomeUnusable if the keyring is silent for KEYRING_CHECK_S. Raises Unreachable."""

@@ -32,7 +32,7 @@ from postseal.device.logs import log
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.responses import HiddenRefusal, Response, TooFewPermits, Unsigned, advise_on_request
 from postseal.device.store import Store, retry_repaired
-from postseal.device.system import start_timer
+from postseal.device.system import start_timer, thread_state
 from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.rules.sending import RefusalAction
 from postseal.wire.envelope import unwrap
@@ -191,6 +191,7 @@ class Job:
         """Run `work` in a new thread, and keep its exception in `error`."""
 
         def run() -> None:
+            thread_state()["job_stop"] = self.stop  # See `KeyStore.find`.
             try:
                 work()
             except BaseException as error:  # noqa: BLE001 - the waiting thread raises it

@@ -24,9 +24,9 @@ from typing import Final
 
 from postseal.device.batches import Pause
 from postseal.device.database import Unrepairable
-from postseal.device.home import Home, stamp
+from postseal.device.home import Conditions, Home, stamp
 from postseal.device.http import Backoff, HttpClient, upkeep_pause_s
-from postseal.device.identity import KEYRING_INTERRUPTED, KeyStore, Kinds, Renewer, is_waiting_for_keyring
+from postseal.device.identity import KEYRING_ADVICE, KeyStore, Kinds, Renewer, is_waiting_for_keyring
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.sender import BLOCKED, Job, Sender, SyncReport, explain_blocked, fetch_stream
 from postseal.device.store import Store, retry_repaired
@@ -52,23 +52,22 @@ def name_projects(projects: Collection[str]) -> str:
     return f"{shown} and {more} more" if (more := len(projects) - MAX_SHOWN_PROJECTS) > 0 else shown
 
 
-def _abandon(jobs: Collection[Job]) -> None:
-    """End the jobs. A thread that is connecting cannot be interrupted, but it sends nothing afterwards."""
+def _abandon(jobs: Collection[Job], conditions: Conditions) -> None:
+    """End the jobs. A wait for a connection or the keyring cannot be interrupted, but the job ends after that wait."""
     for job in jobs:
         job.stop.set()
     deadline_s = time.monotonic() + POLL_S  # A response that is on its way saves a second transfer.
-    try:
-        for job in jobs:
-            if job.thread:
-                job.thread.join(deadline_s - time.monotonic())
-            job.http.close()
-            while job.thread and job.thread.is_alive() and not job.http.connection.is_connecting:
-                job.http.abort()  # The thread may have a new socket by now.
-                job.thread.join(POLL_S)
-    except BaseException as error:
-        if any(job.thread and is_waiting_for_keyring(job.thread.ident) for job in jobs):
-            error.add_note(KEYRING_INTERRUPTED)
-        raise
+    for job in jobs:
+        if job.thread:
+            job.thread.join(deadline_s - time.monotonic())
+        job.http.close()
+        while job.thread and job.thread.is_alive() and not job.http.connection.is_connecting:
+            if is_waiting_for_keyring(job.thread.ident):
+                text = "sending: an upload was stopped while it waited for the system's keyring"
+                conditions.report("sending", "interrupted", text, KEYRING_ADVICE)
+                break
+            job.http.abort()  # The thread may have a new socket by now.
+            job.thread.join(POLL_S)
 
 
 def _check_hangs(jobs: dict[Sender, Job]) -> None:
@@ -316,7 +315,7 @@ class Syncer:
                     on_round(awaited, not waiting and all(job.has_delivered for job in jobs.values()))
                     round_ends_s = time.monotonic() + ROUND_S
         finally:
-            _abandon(jobs.values())
+            _abandon(jobs.values(), self._home.conditions)
             for job in jobs.values():
                 report.add(job.report)
 
