@@ -26,9 +26,9 @@ def other_sync(monkeypatch: pytest.MonkeyPatch) -> Follow:
     clock = SimpleNamespace(time=time.time, time_ns=time.time_ns, monotonic=lambda: len(attempts) * STEP_S)
 
     def start(step: Callable[[], object], refusals: int) -> list[None]:
-        def refuse(lock: FileLock, descriptor: int) -> bool:
+        def refuse(lock: FileLock, descriptor: int, is_probe: bool) -> bool:
             if lock._file.name != "syncing" or len(attempts) == refusals:
-                return try_lock(lock, descriptor)
+                return try_lock(lock, descriptor, is_probe)
             attempts.append(None)
             step()
             return False

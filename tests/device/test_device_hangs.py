@@ -371,6 +371,15 @@ def test_commands_that_nobody_receives_are_a_condition(
     assert problems(device) == {}
 
 
+def test_the_status_never_takes_the_lock_of_a_receiver(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: another process could take the status for a receiver, and then skipped its commands."""
+    (home / f"handling.1.{'0' * 32}.apollo").touch()
+    locked, try_lock = set[int](), system.try_lock
+    monkeypatch.setattr(system, "try_lock", lambda file: locked.add(os.fstat(file).st_ino) or try_lock(file))
+    assert list(problems(device).values()) == ["handler_died"]
+    assert locked == {(home / "writing").stat().st_ino}
+
+
 def test_a_long_handler_is_not_taken_for_a_missing_receiver(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

@@ -24,6 +24,7 @@ import msgspec
 from postseal.device import system
 from postseal.device.home import LOCK_POLL_S, Condition, FileLock, Home, read_stamp_age_s, stamp
 from postseal.device.logs import log
+from postseal.private_files import exists
 from postseal.rules.delivery import DELAYED_FROM
 from postseal.wire.payload import Id
 
@@ -155,13 +156,14 @@ def check_handlers(home: Home) -> list[Condition]:
     hangs = {each.subject: each for each in home.conditions.current() if each.code == "handler_hangs"}
     lock = FileLock(home.root / "receiving")
     with suppress(OSError):
-        if hangs or any(home.root.glob("handling.*")):
-            with suppress(TimeoutError), lock.hold(timeout_s=0, poll_s=0):
-                return [_describe_crash(attempt) for attempt in _find_markers(home).values() if attempt]
+        if (markers := _find_markers(home)) or hangs:
+            with suppress(TimeoutError), lock.hold(timeout_s=0, poll_s=0, is_probe=True):
+                # A receiver may start or end meanwhile, so a marker must exist both before and after the probe.
+                return [_describe_crash(attempt) for marker, attempt in markers.items() if attempt and exists(marker)]
         advice = _advise_restart(lock.holder_pid)
         if lock.holder_pid:  # The receiver has reported the id that it has in its own PID namespace.
             hangs = {subject: msgspec.structs.replace(hang, advice=advice) for subject, hang in hangs.items()}
-        for marker, attempt in _find_markers(home).items():
+        for marker, attempt in markers.items():
             if attempt and read_stamp_age_s(marker) > 0:
                 subject = f"handling in {attempt.project}"
                 problem = f"commands wait for a handler of {attempt.project}: it has not returned within its lease"

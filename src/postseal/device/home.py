@@ -426,7 +426,7 @@ class FileLock:
         """Whether another process or thread is known to hold the lock. `is_strict` raises HomeUnusable for a fault."""
         try:
             self._file.stat()  # Creating the file would count as activity.
-            with self.hold(timeout_s=0, poll_s=0):
+            with self.hold(timeout_s=0, poll_s=0, is_probe=True):
                 return False
         except OSError as error:
             if is_strict and error.errno in (errno.EIO, errno.EMFILE):
@@ -441,8 +441,12 @@ class FileLock:
         stop: threading.Event | None = None,
         gives_up: Callable[[], bool] = lambda: False,
         has_progressed: Callable[[], bool] = lambda: False,
+        is_probe: bool = False,
     ) -> Generator[bool]:
-        """Hold the lock, or yield False if `stop` is set first. Raises OSError, and TimeoutError also on `gives_up`."""
+        """Hold the lock, or yield False if `stop` is set first. Raises OSError, and TimeoutError also on `gives_up`.
+
+        A probe only checks that the lock is free, so it does not exclude other processes.
+        """
         stop, deadline_s = stop or threading.Event(), time.monotonic() + timeout_s
         while not stop.is_set():
             attempts, attempt, descriptor = _attempts.setdefault(self._file, []), object(), None
@@ -451,7 +455,7 @@ class FileLock:
                 attempts.append(attempt)
                 try:
                     descriptor = open_private(self._file) if attempts[0] is attempt else None
-                    is_locked = descriptor is not None and self._try_lock(descriptor)
+                    is_locked = descriptor is not None and self._try_lock(descriptor, is_probe)
                 except OSError as error:
                     reraise_interrupt(error)
                     raise self._explain(error) from None
@@ -474,8 +478,8 @@ class FileLock:
             stop.wait(poll_s)
         yield False
 
-    def _try_lock(self, descriptor: int) -> bool:
-        if not system.try_lock(descriptor):
+    def _try_lock(self, descriptor: int, is_probe: bool) -> bool:
+        if not (system.is_unlocked(descriptor) if is_probe else system.try_lock(descriptor)):
             self.refused_since_s, recorded_pid = min(self.refused_since_s, time.monotonic()), 0
             with suppress(ValueError):
                 recorded_pid, self.held_since_s = map(int, read_at(descriptor, 0).split())

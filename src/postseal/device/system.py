@@ -258,6 +258,16 @@ def try_lock(descriptor: int) -> bool:
     return True
 
 
+def is_unlocked(descriptor: int) -> bool:
+    """Whether `try_lock` would succeed. Only Windows must take the lock to find out. Raises OSError."""
+    if sys.platform == "win32":
+        return try_lock(descriptor)
+    with suppress(BlockingIOError, PermissionError):
+        os.lockf(descriptor, os.F_TEST, 0)
+        return True
+    return False
+
+
 def find_lock_holder(descriptor: int, recorded_pid: int) -> int:
     """Return the id of the other process that has locked a file, or 0 if it is unknown.
 
