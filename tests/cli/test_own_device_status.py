@@ -122,6 +122,34 @@ def test_status_shows_a_refusal_without_an_earlier_outage_and_its_advice_once(de
     assert device("status").out.count("Get a code.") == 1
 
 
+def test_status_says_that_no_process_receives_without_calling_it_a_problem(
+    device: Machine, monkeypatch: pytest.MonkeyPatch
+):
+    def is_receiving() -> bool:
+        ran, document = device("status"), device("status", "--json").document
+        assert (ran.code, "!" in ran.out, document["conditions"]) == (0, False, [])
+        has_note = bool(re.search("No process is receiving commands.*`postseal device receive --follow", ran.out))
+        assert document["receiving"] != has_note
+        return document["receiving"]
+
+    assert not is_receiving()
+    with own_device.Home(device.home).lock("receiving"):
+        assert is_receiving()
+    device("receive")
+    monkeypatch.setattr(own_device, "CLAIM_GAP_S", 3_600)
+    assert is_receiving()
+    monkeypatch.setattr(own_device, "CLAIM_GAP_S", 0)
+    assert not is_receiving()
+
+
+def test_sync_and_status_say_once_that_commands_wait_for_a_receiver(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.device.report.Reporter.send_if_due", Mock(return_value=None))
+    own_device.Home(device.home).conditions.report("receiver", "not_receiving", "no process receives", "Start one.")
+    ran = device("sync")
+    assert (ran.code, ran.err) == (0, "postseal: no process receives. Start one.\n")
+    assert device("status").out.lower().count("no process") == 1
+
+
 def status_text(**changes: Any) -> str:
     """The status output of a healthy device, with `changes` applied."""
     now_ms = time.time_ns() // 1_000_000

@@ -40,7 +40,7 @@ from postseal.device.home import TRANSPORT, Condition, Home, condition_log, file
 from postseal.device.http import HttpClient, Session
 from postseal.device.identity import Identity, KeyStore, read_identity
 from postseal.device.repair import can_repair, list_losses
-from postseal.device.report import send_fault_from_snapshot
+from postseal.device.report import NO_RECEIVER, START_ADVICE, send_fault_from_snapshot
 from postseal.device.results import WAITING, Results
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.status import LATENCY
@@ -66,7 +66,8 @@ RECEIVE_SUBJECTS = (
     "settling",
 )
 STUCK_SYNC = ("sending", "stuck")
-STUCK_RECEIVER = ("receiving", "stuck")
+IDLE_RECEIVERS = (("receiving", "stuck"), NO_RECEIVER)
+CLAIM_GAP_S = 10.0  # A connected receiver releases its lock between two claims, for up to half of this time.
 LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
@@ -363,8 +364,8 @@ def _sync(args: Namespace) -> None:
         say(known.get((f"project {project}", reason)) or ". ".join(explain_blocked(project, reason)))
     if report.rejected:
         problems.append(rejected_condition(report.rejected))
-    # These conditions do not fail the sync. A stuck receiver cannot log its own problem.
-    notes = [c for c in conditions if c.subject in (TRANSPORT, LATENCY) or (c.subject, c.code) == STUCK_RECEIVER]
+    # These conditions do not fail the sync. A stuck or missing receiver cannot log its own problem.
+    notes = [c for c in conditions if c.subject in (TRANSPORT, LATENCY) or (c.subject, c.code) in IDLE_RECEIVERS]
     for problem in (*problems, *notes):
         say(str(problem))
     if len(list_losses(home.database)) > earlier_losses:  # Only this run fails, because the device works again.
@@ -613,14 +614,22 @@ def _stay_connected(device: Device, handler: Handler | None) -> None:
 
 
 def _status(args: Namespace) -> None:
-    status = Device.inspect(args.home)
+    status, home = Device.inspect(args.home), Home(args.home)
+    is_receiving = home.is_locked("receiving") or abs(home.read_polled_age_s()) < CLAIM_GAP_S
     if not args.as_json:
         _print_status(status)
+        # A receiver that fails also has no lock while it pauses. Its condition has the better advice.
+        is_explained = any(
+            each.subject == "receiver" or (each.subject == "receiving" and each.pid and system.is_running(each.pid))
+            for each in status.conditions
+        )
+        if args.command == "status" and not (is_receiving or is_explained):  # No condition: many devices only send.
+            echo(f"No process is receiving commands now. If this device needs them: {START_ADVICE}")
         return
     identity = record(status.identity) if status.identity else {}
     public = ("tenant", "device", "url", "keyid", "credentialExpiresMs", "contactMs", "skewMs")
     document: dict[str, Any] = {name: identity.get(name) for name in public}
-    document["rejected"] = status.rejected
+    document |= {"rejected": status.rejected, "receiving": is_receiving}
     document["streams"] = [record(stream) for stream in status.streams]
     document["conditions"] = [
         {"subject": each.subject, "code": each.code, "text": each.text, "advice": each.advice, "sinceMs": each.since_ms}
