@@ -156,12 +156,12 @@ class Syncer:
         stop: threading.Event,
         upkeep: Callable[[], object],
         needed: set[str] | None = None,
-        follower: Follower | None = None,
+        follows: bool = False,
     ) -> SyncReport:
         """Send the pending events unless `stop` is set. A project gives up after `retry_for_s` without progress.
 
         With `needed`, the sync sets `stop` after a round that leaves only other projects unfinished.
-        With `follower`, the wait for the lock continues while another sync makes progress.
+        With `follows`, the wait for the lock continues while another sync makes progress.
         """
         report, locked_s, is_complete = SyncReport(), math.inf, False
 
@@ -171,6 +171,7 @@ class Syncer:
             if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
                 stop.set()
 
+        follower = self._create_follower(needed, retry_for_s, stop) if follows else None
         timeout_s, has_progressed = (follower.timeout_s, follower.poll) if follower else (None, lambda: False)
         self._home.give_way(stop)
         try:
@@ -204,16 +205,14 @@ class Syncer:
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
-    def follow_results(self, projects: set[str], stop: threading.Event) -> Follower:
-        """Return a follower for the results of commands in these projects."""
-        return Follower(self._home, lambda: len(projects & self._outbox.projects_with_results()), stop)
+    def _create_follower(self, needed: set[str] | None, retry_for_s: float, stop: threading.Event) -> Follower:
+        """Follow the results of commands in the `needed` projects, or else the events that are pending now.
 
-    def follow_events(self, retry_for_s: float, stop: threading.Event) -> Follower:
-        """Return a follower for the events that are pending now.
-
-        The follower keeps trying to take the lock for LINGER_S after these events are sent,
+        A follower of events keeps trying to take the lock for LINGER_S after they are sent,
         because only the holder of the lock compares the streams and notices a restored service.
         """
+        if needed is not None:
+            return Follower(self._home, lambda: len(needed & self._outbox.projects_with_results()), stop)
         newest = MAX_INTEGER
         with suppress(DeviceError):  # The sync reports an unreadable outbox.
             newest = self._outbox.newest_number()

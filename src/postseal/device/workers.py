@@ -94,17 +94,11 @@ class Workers:
             self._status_log.write_if_due,
         ]
         start_upkeep = partial(upkeep.start, steps, stop)
-        stop_sending, follower = stop, None
-        if waits:
-            stop_sending = _NestedStop(stop)  # The upkeep outlasts a sync that ends early.
-            if needed is None:
-                follower = syncer.follow_events(retry_for_s, stop_sending)
-            else:
-                follower = syncer.follow_results(needed, stop_sending)
+        stop_sending = _NestedStop(stop) if waits else stop  # The upkeep outlasts a sync that ends early.
         try:
             with tracing.span("sync", "CLIENT"):
                 result = syncer.sync(
-                    retry_for_s=retry_for_s, stop=stop_sending, upkeep=start_upkeep, needed=needed, follower=follower
+                    retry_for_s=retry_for_s, stop=stop_sending, upkeep=start_upkeep, needed=needed, follows=waits
                 )
                 tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
         except NotEnrolled:
