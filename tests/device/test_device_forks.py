@@ -220,7 +220,7 @@ from postseal.device import store
 store.BUSY_TIMEOUT_S = 0
 device, other, thread = Device(home), Device(home), ThreadPoolExecutor(1)
 def write(device):
-    with device._home.lock("syncing", waits=False):
+    with device._home.lock("syncing", timeout_s=0):
         device._store.write("UPDATE streams SET highest = highest + 1", durable=False)
 def interrupt(frame, event, _):
     is_start = event == "call" and not frame.f_code.co_flags & inspect.CO_GENERATOR

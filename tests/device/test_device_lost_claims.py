@@ -739,7 +739,7 @@ def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(
     with device.connected(handle):
         try:
             until(lambda: device._home.conditions.get("receiving") is not None)
-            with pytest.raises(Unreachable), device._home.lock("receiving", waits=False):
+            with pytest.raises(Unreachable), device._home.lock("receiving", timeout_s=0):
                 pass
             set_url(device, plane.url)
         finally:

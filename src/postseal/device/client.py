@@ -203,7 +203,7 @@ class Device:
         self, retry_for_s: float, stop: threading.Event, needed: set[str] | None = None, *, waits: bool = False
     ) -> SyncReport:
         if self._results.may_have_waiting():
-            with suppress(DeviceError), self._home.lock("receiving", waits=False):  # If locked, the receiver does this.
+            with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):  # If locked, the receiver does this.
                 self._results.resume(read_identity(self._store))
         return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits))
 

@@ -250,7 +250,7 @@ def _dismiss_failed_attempts(home: Home, store: Store) -> None:
     """
     if not exists(home.enrolling):
         return
-    with suppress(DeviceError), home.lock("renewing", waits=False):
+    with suppress(DeviceError), home.lock("renewing", timeout_s=0):
         identity, keys = read_identity(store), KeyStore(home)
         unused = set(read_attempts(home).values()) - {identity.keyid, *identity.earlier_keyids}
         session = StoredSession(home, store, keys, identity)
@@ -338,7 +338,7 @@ def _leaving_device(home: Home, store: Store, keys: KeyStore, *, skip_sync: bool
     is_locked, again = False, "Then run this command again: the code is still valid."
     try:
         # Waiting is useless, because a connected application takes the lock again immediately.
-        with home.lock("receiving", waits=False) as is_locked:
+        with home.lock("receiving", timeout_s=0) as is_locked:
             results = Results(home, Outbox(store, keys), lambda: None)
             results.resume(read_identity(store))
             if results.waiting():

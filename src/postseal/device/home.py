@@ -331,7 +331,6 @@ class Home:
         activity: Activity,
         stop: threading.Event | None = None,
         *,
-        waits: bool = True,
         timeout_s: float | None = None,
         has_progressed: Callable[[], bool] = lambda: False,
     ) -> AbstractContextManager[bool]:
@@ -350,7 +349,7 @@ class Home:
 
         lock = FileLock(self.root / activity, explain, records_holder=True)
         timeout_s = LOCK_TIMEOUT_S if timeout_s is None else timeout_s
-        return lock.hold(timeout_s if waits else 0, LOCK_POLL_S, stop, has_progressed=has_progressed)
+        return lock.hold(timeout_s, LOCK_POLL_S, stop, has_progressed=has_progressed)
 
     @interruptible
     def pause_syncing(self) -> Generator[None]:

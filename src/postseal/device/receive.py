@@ -197,7 +197,7 @@ class Receiver:
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (
             self._conditions.watch("receiving", stop),
-            self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
+            self._home.lock("receiving", stop, timeout_s=0 if handler is None else None) as is_locked,
         ):
             if is_locked:
                 self._call = _Call(handler, report, in_threads, threading.get_ident(), upload=upload)
