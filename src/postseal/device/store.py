@@ -285,10 +285,10 @@ class Store:
         with self.reading() as database:
             return database.execute(statement, values).fetchall()
 
-    def write(self, statement: str, *values: object, durable: bool = True) -> int:
-        """Commit one statement, and return the number of changed rows."""
+    def write(self, statement: str, *values: object, durable: bool = True) -> None:
+        """Commit one statement."""
         with self.transaction(durable=durable) as database:
-            return database.execute(statement, values).rowcount
+            database.execute(statement, values)
 
     def spare_bytes(self, reserve_bytes: int = RESERVE_BYTES, needed_bytes: int = 0) -> float:
         """Free disk space beyond the reserve. Infinite if the file system reports no size.
