@@ -32,12 +32,7 @@ class _PublicKeys(msgspec.Struct, frozen=True):
 
 
 def fetch_keyset(
-    get: Callable[[str], Response],
-    tenant: str,
-    trusted: Mapping[str, bytes],
-    version: int,
-    *,
-    is_optional: bool = False,
+    get: Callable[[str], Response], tenant: str, trusted: Mapping[str, bytes], version: int, *, is_optional: bool
 ) -> keyset.Keyset | None:
     """Fetch the tenant's signing keys, if any. Raises KeysetRefused. An empty `trusted` means trust on first use.
 
@@ -130,14 +125,8 @@ class TrustedKeys:
 
     def _fetch(self, identity: Identity, *, is_optional: bool) -> keyset.Keyset | None:
         """If no trusted key has signed the set, ask the next address. A server may lack the old keys' files."""
-        fetch = partial(
-            fetch_keyset,
-            self._http.get,
-            identity.tenant,
-            identity.trusted,
-            identity.keyset_version,
-            is_optional=is_optional,
-        )
+        known = identity.tenant, identity.trusted, identity.keyset_version
+        fetch = partial(fetch_keyset, self._http.get, *known, is_optional=is_optional)
         try:
             return fetch()
         except keyset.KeysetUntrusted:
