@@ -61,7 +61,7 @@ def test_a_lock_holder_is_stuck_only_if_no_sync_progresses_while_the_machine_run
         assert problems(device) == {subject: "stuck"}
         assert f"process {other.pid} " in device.status().conditions[0].text
         device._workers.syncer._show_progress(SyncReport(), is_delivering=True)
-        device._workers.receiver.show_progress()
+        device._home.show_receiving()
         assert problems(device) == {}
 
 
@@ -502,7 +502,7 @@ def test_a_receiver_from_before_a_reboot_does_not_count(
 ):
     """Regression: its stamp counted whenever the new boot's monotonic clock was near it."""
     monkeypatch.setattr("postseal.device.report.RECEIVE_PAUSE_S", 600)
-    device._workers.receiver.show_progress()
+    device._home.show_receiving()
     monkeypatch.setattr(system, "read_boot_id", lambda: "another boot")
     make_overdue(plane)
     os.utime(home / "receiving", (0, 0))

@@ -157,7 +157,6 @@ class Receiver:
         self.delay = Delay(home.conditions)
         self._settlements = Settlements(self._claims, http, home.settlements)
         self._call, self._watcher, self._failures = _Call(), Watcher(home), Failures(home.conditions)
-        self.show_progress = home.show_receiving
 
     @property
     def is_handling(self) -> bool:
@@ -302,7 +301,7 @@ class Receiver:
 
     def _claim_and_handle(self, wait_s: int) -> None:
         """Claim again while the claims are full and grow, or a settlement may have freed the next command."""
-        self.show_progress()
+        self._home.show_receiving()
         self._keys.resume(identity := read_identity(self._store))
         with self._call.lock:
             self._results.resume(identity)
@@ -567,7 +566,7 @@ class Receiver:
 
     def _download_on_own_connection(self, download: Download) -> Claim | None:
         http = self._call.downloads[download.first.project] = HttpClient(self._http.session)
-        http.on_activity = self.show_progress
+        http.on_activity = self._home.show_receiving
         try:
             return self._download(download, http)
         finally:

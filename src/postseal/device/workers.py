@@ -60,7 +60,7 @@ class Workers:
         self.syncer = Syncer(home, store, keys, outbox, connect)
         self.down, http = HttpClient(session), HttpClient(session)
         self.receiver = Receiver(home, store, outbox, self.down, Renewer(home, store, keys, self.down), results)
-        self.down.on_activity, self.down.on_delay = self.receiver.show_progress, self.receiver.delay.on_repeated
+        self.down.on_activity, self.down.on_delay = home.show_receiving, self.receiver.delay.on_repeated
         self.upkeep, self.renewer = _Upkeep(http), Renewer(home, store, keys, http)
         # A slow report after `receive` must not make a sync skip its upkeep, or stop waiting for it.
         self._reporting, self._closed = _Upkeep(http), threading.Event()
