@@ -23,7 +23,7 @@ from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error
 from postseal.device.http import FIRST_EXTENDED_STEP, NEW_CODE, HttpClient, Session
 from postseal.device.logs import log
 from postseal.device.repair import Row, select_all
-from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request, try_each
+from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request
 from postseal.device.store import Store, retry_repaired
 from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
 from postseal.errors import (
@@ -195,6 +195,20 @@ class KeyStore:
             except HomeUnusable as error:
                 failures[keyid] = error
         return failures
+
+    def try_each(self, attempt: Callable[[SigningKey], bool], keyids: Iterable[str]) -> bool:
+        """Return whether `attempt` succeeds for one of the keys. Otherwise raise the first HiddenRefusal, if any."""
+        hidden: list[HiddenRefusal] = []
+        for keyid in keyids:
+            try:
+                with suppress(KeyUnusable):  # An earlier key may be gone.
+                    if attempt(self.find(keyid)):
+                        return True
+            except HiddenRefusal as error:
+                hidden.append(error)
+        if hidden:
+            raise hidden[0]
+        return False
 
     def is_signature_wrong(self, payload: bytes, keyid: str, signature: bytes) -> bool:
         """Whether the key gives the payload another signature. False if the key is unusable.
@@ -490,10 +504,8 @@ class StoredSession(Session):
         """
         identity = self._read_own()
 
-        def recover(keyid: str) -> bool:
-            with suppress(KeyUnusable):
-                return self._recover(http, identity, self._keys.find(keyid), is_confirmed=keyid in keyids)
-            return False
+        def recover(key: SigningKey) -> bool:
+            return self._recover(http, identity, key, is_confirmed=key.keyid in keyids)
 
         # A rotation's response may have been lost, and a restored service may know only an earlier key.
         keyids = [keyid for keyid in (identity.keyid, identity.rotating, *identity.earlier_keyids) if keyid]
@@ -503,7 +515,7 @@ class StoredSession(Session):
         with suppress(HomeUnusable, OSError):
             unfinished = [keyid for keyid in read_attempts(self._home).values() if keyid not in keyids][-EARLIER_KEYS:]
         try:
-            if try_each(recover, [*keyids, *unfinished, identity.keyid] if unfinished else keyids):
+            if self._keys.try_each(recover, [*keyids, *unfinished, identity.keyid] if unfinished else keyids):
                 return
         except Repaired:
             raise
@@ -681,13 +693,8 @@ class Renewer:
 
     def _register_after_restore(self, key: SigningKey, identity: Identity, *other_keyids: str) -> bool:
         """Return whether the service accepts `key` with the signature of `other_keyids` or of an earlier key."""
-
-        def register(keyid: str) -> bool:
-            with suppress(KeyUnusable):  # An earlier key may be gone.
-                return not self._register(key, self._keys.find(keyid), identity)
-            return False
-
-        return try_each(register, [*other_keyids, *identity.earlier_keyids])
+        keyids = [*other_keyids, *identity.earlier_keyids]
+        return self._keys.try_each(lambda signer: not self._register(key, signer, identity), keyids)
 
     def _renew_credential(self, identity: Identity) -> None:
         if not identity.is_renewal_due:

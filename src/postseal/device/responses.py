@@ -8,7 +8,7 @@ service's response to that request changes anything.
 import http.client
 import zlib
 from calendar import timegm
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
@@ -170,20 +170,6 @@ _STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
 _LOGIN_STATUSES: Final = (HTTPStatus.PROXY_AUTHENTICATION_REQUIRED, HTTPStatus.NETWORK_AUTHENTICATION_REQUIRED)
 _RETRY_STATUSES: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 _GENERAL_STATUSES: Final = (*range(300, 400), *_LOGIN_STATUSES, 502, 504)  # They rarely depend on the request.
-
-
-def try_each(attempt: Callable[[T], bool], candidates: Iterable[T]) -> bool:
-    """Return whether `attempt` succeeds for a candidate. If none does, raise the first HiddenRefusal, if any."""
-    hidden: list[HiddenRefusal] = []
-    for candidate in candidates:
-        try:
-            if attempt(candidate):
-                return True
-        except HiddenRefusal as error:
-            hidden.append(error)
-    if hidden:
-        raise hidden[0]
-    return False
 
 
 def foreign_response(status: int) -> RequestLost:
