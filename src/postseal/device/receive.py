@@ -255,7 +255,10 @@ class Receiver:
             unsettled = {*self._settlements.unconfirmed} if in_threads and not wait_s else set[str]()
             wait_s = 0 if call.report.claimed or is_short_poll else min(wait_s, self._claims.max_wait_s)
             self._claim_and_handle(wait_s)
-            self._claim_after_settling(unsettled)
+            if unsettled:  # Claim again after settling, because a `connected()` block may end after an empty call.
+                self._follow_threads()  # Claims skip a project while its thread settles.
+                if not call.report.claimed and unsettled - self._settlements.unconfirmed.keys():
+                    self._claim_and_handle(0)
             self._settle_at_next_address()
         except BaseException as error:
             is_interrupted = is_interruption(error)
@@ -340,13 +343,6 @@ class Receiver:
             is_stuck = self._call.errors.keys() >= self._list_projects()
             if is_stuck or self._call.handler is None or self._call.has_threads or not may_have_more:
                 return
-
-    def _claim_after_settling(self, projects: set[str]) -> None:
-        """Claim again once one of these projects is settled. A `connected()` block may end after an empty call."""
-        if projects:
-            self._follow_threads()  # Claims skip a project while its thread settles.
-            if not self._call.report.claimed and projects - self._settlements.unconfirmed.keys():
-                self._claim_and_handle(0)
 
     def _settle_at_next_address(self) -> None:
         """Repeat failed settlements before the call ends. The next process would start at the same address again."""
