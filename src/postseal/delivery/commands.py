@@ -379,5 +379,8 @@ def _format_cancelled(command: Document) -> str:
     show=_format_cancelled,
 )
 async def cancel_command(operator: Operator, request: OneCommand) -> Command:
-    """Cancel a pending command. A command that the device has claimed may still run."""
+    """Cancel a pending command. A command that the device has claimed may still run.
+
+    To cancel commands by a filter, use `postseal delivery cancel --all`.
+    """
     return await cancel_as(operator.connection, operator.account, operator.tenant, request.project, request.command)

@@ -333,7 +333,7 @@ async def create_destination(operator: Operator, request: NewDestination) -> Cre
         device = await streams.lock(operator.connection, operator.tenant, project, name)
         if device is None:
             raise AdminError(
-                Reason.NOT_FOUND, f"project {project!r} has no device {name!r}: invite it to this project first"
+                Reason.NOT_FOUND, f"project {project!r} has no device {name!r}: enrol it in this project first"
             )
         if device.retired:
             raise AdminError(Reason.CONFLICT, f"device {name!r} is retired: enrol a new one")

@@ -237,7 +237,7 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
     if request.adds_key:
         operator.warnings.add(
-            "the old keys and credentials stay valid. They expire early if this invitation changes the device's"
+            "the old keys and credentials stay valid, unless this invitation changes the device's"
             " projects. To replace the hardware, first run `postseal key revoke` and `postseal credential revoke`."
             " Otherwise the old unit can take commands and block the new one"
         )
