@@ -445,6 +445,21 @@ def test_several_subscriptions_and_devices_go_at_once(remote: Cli, tenant: str, 
     assert remote("device", "retire", tenant, "d1", "d2").text.count("retired") == 2
 
 
+@pytest.mark.parametrize(
+    ("words", "name"),
+    [
+        *((f"{each} {{}}", "acme.x") for each in ("kind remove", "fleet-code revoke", "device withdraw")),
+        *(
+            (f"{each} {{}} apollo", "00000000-0000-7000-8000-00000000000")
+            for each in ("command cancel", "delivery cancel", "dead-letter dismiss")
+        ),
+    ],
+)
+def test_commands_that_end_something_try_each_name(remote: Cli, tenant: str, words: str, name: str) -> None:
+    ran = remote(*words.format(tenant).split(), f"{name}0", f"{name}4")
+    assert (ran.code, [line.split(": ")[1] for line in ran.err.splitlines()]) == (1, [f"{name}0", f"{name}4"])
+
+
 def test_enrolment_before_the_first_signing_key_audits_no_refusal(
     local: Cli, tenant: str, url: str, tmp_path: Path
 ) -> None:

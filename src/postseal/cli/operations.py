@@ -252,7 +252,7 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
 
     for name, field in {name: field for usage in usages for name, field in usage.arguments.items()}.items():
         kind, attributes = _typer_type(field)
-        if name == usages[0].repeated:
+        if any(name == usage.repeated for usage in usages):
             kind, attributes["help"] = list[str], f"{field.description} Name one or more."
         yield declare(name, kind, Argument(**attributes))
     options = {name: field for usage in usages for name, field in usage.options.items()}

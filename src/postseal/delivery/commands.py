@@ -375,7 +375,7 @@ def _format_cancelled(command: Document) -> str:
     PATH + "/{command}/cancel",
     errors=[Reason.CONFLICT],
     may_do_nothing=True,
-    command="command cancel TENANT PROJECT COMMAND",
+    command="command cancel TENANT PROJECT COMMAND...",
     show=_format_cancelled,
 )
 async def cancel_command(operator: Operator, request: OneCommand) -> Command:

@@ -582,7 +582,7 @@ async def dismiss_some(
 @operation(
     "POST",
     "/v1/admin/projects/{project}/dead-letters/{delivery}/dismiss",
-    command="dead-letter dismiss TENANT PROJECT DELIVERY",
+    command="dead-letter dismiss TENANT PROJECT DELIVERY...",
     show="1 dismissed",
 )
 async def dismiss(operator: Operator, request: OneDelivery) -> None:

@@ -578,7 +578,7 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     errors=[Reason.CONFLICT],
     may_do_nothing=True,
     for_senders=True,
-    command="delivery cancel TENANT PROJECT DELIVERY",
+    command="delivery cancel TENANT PROJECT DELIVERY...",
     show="delivery {delivery} is cancelled; an earlier attempt may still take effect",
 )
 async def cancel_delivery(operator: Operator, request: OneDelivery) -> None:

@@ -295,7 +295,7 @@ WHERE tenant = %(tenant)s AND device = %(device)s AND keyid IS NULL AND clock_ti
     "POST",
     "/v1/admin/devices/{device}/withdraw",
     checks_projects=True,
-    command="device withdraw TENANT DEVICE",
+    command="device withdraw TENANT DEVICE...",
     show="unused codes of device {device} withdrawn",
 )
 async def withdraw_invitations(operator: Operator, request: DeviceName) -> None:

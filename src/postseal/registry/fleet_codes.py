@@ -156,7 +156,7 @@ WHERE tenant = %(tenant)s AND fleet = %(fleet)s AND revoked_at IS NULL
     "POST",
     PATH + "/{fleet}/revoke",
     checks_projects=True,
-    command="fleet-code revoke TENANT NAME",
+    command="fleet-code revoke TENANT NAME...",
     show="fleet code {fleet} revoked",
 )
 async def revoke_fleet_code(operator: Operator, request: FleetCodeName) -> None:

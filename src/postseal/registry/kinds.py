@@ -217,7 +217,7 @@ async def show_kind(operator: Operator, request: KindName) -> KindSchema:
 
 
 @operation(
-    "POST", PATH + "/{kind}/remove", command="kind remove TENANT KIND", show="kind {kind} of tenant {tenant} removed"
+    "POST", PATH + "/{kind}/remove", command="kind remove TENANT KIND...", show="kind {kind} of tenant {tenant} removed"
 )
 async def remove_kind(operator: Operator, request: KindName) -> None:
     """Remove a kind. Accepted events stay readable, and devices keep new events until the kind returns."""
