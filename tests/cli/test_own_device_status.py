@@ -142,6 +142,28 @@ def test_status_says_that_no_process_receives_without_calling_it_a_problem(
     assert not is_receiving()
 
 
+def test_status_says_that_no_process_uploads_without_calling_it_a_problem(
+    device: Machine, monkeypatch: pytest.MonkeyPatch
+):
+    def awaits_sync() -> bool:
+        has_note = bool(re.search("No process is uploading.*`postseal device sync`.*fork", device("status").out))
+        assert device("status", "--json").document["awaitsSync"] == has_note
+        return has_note
+
+    assert not awaits_sync()
+    device("sync")
+    device("send", "heartbeat", HEARTBEAT)
+    monkeypatch.setattr(own_device, "SYNC_GAP_S", 3_600)
+    assert not awaits_sync()
+    monkeypatch.setattr(own_device, "SYNC_GAP_S", 0)
+    assert awaits_sync()
+    assert device("status", "--json").document["conditions"] == []
+    with (home := own_device.Home(device.home)).lock("syncing"):
+        assert not awaits_sync()
+    home.conditions.report("sending", "unreachable", "the service is down")
+    assert not awaits_sync()
+
+
 def test_sync_and_status_say_once_that_commands_wait_for_a_receiver(device: Machine, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.device.report.Reporter.send_if_due", Mock(return_value=None))
     own_device.Home(device.home).conditions.report("receiver", "not_receiving", "no process receives", "Start one.")

@@ -36,14 +36,14 @@ from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler, HandlerUnusable
 from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
-from postseal.device.home import TRANSPORT, Condition, Home, condition_log, file_error
+from postseal.device.home import TRANSPORT, Condition, Home, condition_log, file_error, read_stamp_age_s
 from postseal.device.http import HttpClient, Session
 from postseal.device.identity import Identity, KeyStore, read_identity
 from postseal.device.repair import can_repair, list_losses
 from postseal.device.report import NO_RECEIVER, START_ADVICE, send_fault_from_snapshot
 from postseal.device.results import WAITING, Results
 from postseal.device.sender import explain_blocked, rejected_condition
-from postseal.device.status import LATENCY
+from postseal.device.status import LATENCY, SYNC_ADVICE
 from postseal.device.store import Store
 from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
@@ -68,6 +68,7 @@ RECEIVE_SUBJECTS = (
 STUCK_SYNC = ("sending", "stuck")
 IDLE_RECEIVERS = (("receiving", "stuck"), NO_RECEIVER)
 CLAIM_GAP_S = 10.0  # A connected receiver releases its lock between two claims, for up to half of this time.
+SYNC_GAP_S = 5.0  # A busy application releases its lock between two syncs.
 LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
@@ -616,8 +617,11 @@ def _stay_connected(device: Device, handler: Handler | None) -> None:
 def _status(args: Namespace) -> None:
     status, home = Device.inspect(args.home), Home(args.home)
     is_receiving = home.is_locked("receiving") or abs(home.read_polled_age_s()) < CLAIM_GAP_S
+    awaits_sync = _awaits_sync(status, home)
     if not args.as_json:
         _print_status(status)
+        if args.command == "status" and awaits_sync:  # No condition: a timer may run the next sync.
+            echo(f"No process is uploading the pending events now. If they stay pending: {SYNC_ADVICE}")
         # A receiver that fails also has no lock while it pauses. Its condition has the better advice.
         is_explained = any(
             each.subject == "receiver" or (each.subject == "receiving" and each.pid and system.is_running(each.pid))
@@ -629,13 +633,22 @@ def _status(args: Namespace) -> None:
     identity = record(status.identity) if status.identity else {}
     public = ("tenant", "device", "url", "keyid", "credentialExpiresMs", "contactMs", "skewMs")
     document: dict[str, Any] = {name: identity.get(name) for name in public}
-    document |= {"rejected": status.rejected, "receiving": is_receiving}
+    document |= {"rejected": status.rejected, "receiving": is_receiving, "awaitsSync": awaits_sync}
     document["streams"] = [record(stream) for stream in status.streams]
     document["conditions"] = [
         {"subject": each.subject, "code": each.code, "text": each.text, "advice": each.advice, "sinceMs": each.since_ms}
         for each in status.conditions
     ]
     print_json(document)
+
+
+def _awaits_sync(status: Status, home: Home) -> bool:
+    """Whether events are pending only because no sync runs."""
+    with suppress(OSError):
+        if abs(read_stamp_age_s(home.progress)) < SYNC_GAP_S:
+            return False
+    is_explained = home.is_locked("syncing") or any(each.subject == "sending" for each in status.conditions)
+    return not is_explained and any(stream.pending and not stream.blocked for stream in status.streams)
 
 
 def _print_status(status: Status) -> None:

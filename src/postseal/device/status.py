@@ -47,6 +47,7 @@ from postseal.errors import (
 )
 
 UNATTENDED_S: Final = 3_600.0
+SYNC_ADVICE: Final = "Run `postseal device sync`, or start the application. It must call `connected()` after any fork."
 BACKLOG_S: Final = 900.0  # The status shows a backlog whose first event is older than this.
 INTERRUPTED_ADVICE: Final = (
     "The next sync sends them. If this persists, call `sync()` or run `postseal device sync`, and allow it two minutes."
@@ -260,8 +261,7 @@ def _status(
         text = (
             f"by this machine's clock, no process has tried to send the pending events for {idle_s // 3_600:.0f} hours"
         )
-        advice = "Start the application that stays connected, or run `postseal device sync`."
-        conditions.append(Condition("sending", "unattended", text, advice))
+        conditions.append(Condition("sending", "unattended", text, SYNC_ADVICE))
     elif min(pending_age_s, silence_s) > UNATTENDED_S and not (sending or home.is_locked("syncing")):
         # A sync that is killed leaves no condition.
         text = "by this machine's clock, no sync has had a response for over an hour, although events are pending"
