@@ -206,6 +206,13 @@ def test_init_says_that_heartbeats_have_replaced_lost_events(device: Machine):
     assert "events missing from both the service and this device: 2" in ran.stderr
 
 
+def test_sync_fails_once_for_each_loss_that_it_finds(device: Machine):
+    for _ in range(2):
+        with closing(sqlite3.connect(device.home / "device.db")) as database, database:
+            database.execute("UPDATE streams SET next = next + 2")
+        assert [device("sync").code, device("sync").code] == [1, 0]
+
+
 @pytest.mark.parametrize(("damaged_bytes", "has_lost"), [(100, False), (1 << 20, True)], ids=["header", "all"])
 def test_sync_fails_once_if_its_repair_has_lost_events(device: Machine, damaged_bytes: int, *, has_lost: bool):
     assert device("send", "heartbeat", HEARTBEAT).code == 0

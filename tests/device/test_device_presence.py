@@ -548,6 +548,19 @@ def test_a_report_counts_the_events_that_repairs_have_lost(plane: Plane, home: P
     assert shown(plane).lost_events is None
 
 
+def test_events_missing_on_both_sides_stay_in_the_status_and_the_report(plane: Plane, home: Path, opened: Opened):
+    for total in (2, 4):
+        with Device(home) as device:
+            device._store.write("UPDATE streams SET next = next + 2")
+            device.sync()
+        [condition] = Device.inspect(home).conditions
+        assert (condition.code, shown(plane).lost_events) == ("events_lost", total)
+    assert f"Delete {home / 'damaged-stream-apollo'} " in condition.advice
+    shutil.rmtree(home / "damaged-stream-apollo")
+    opened(home).sync()
+    assert (Device.inspect(home).conditions, shown(plane).lost_events) == ([], None)
+
+
 def test_a_device_reports_even_if_its_instance_can_be_neither_read_nor_removed(
     plane: Plane, home: Path, opened: Opened
 ):

@@ -144,7 +144,8 @@ def require_repaired(plane: Plane, home: Path, opened: Opened, then: str) -> Non
         device.recover()
     plane.deliver(name)
     device.receive(runs.append)
-    assert (device.sync().pending, problems(device)) == (0, {"database": "database_repaired"})
+    assert device.sync().pending == 0
+    assert {*problems(device).values()} - {"events_lost"} == {"database_repaired"}  # A restore can add to the loss.
     after, numbers = plane.retained(name), [number for number in plane.numbers(name) if number]
     assert before.items() <= after.items()
     assert plane.cursor(name) == (len(after), len(after))
@@ -242,6 +243,8 @@ def test_running_device_detects_a_restored_service(
             send(device, *range(1, 6))
             device.sync()
             device._store.write("DELETE FROM events WHERE sequence < 3")
+            (earlier_repair := tmp_path / "home" / "damaged-1").mkdir()  # Its loss must not hide the new loss.
+            (earlier_repair / "report.json").write_text('{"saved": 0, "lost": 1}')
         with running(older) as restored:
             plane = Plane(older, restored.url, restored.signing, plane.tenant)
             send(device, 6)
@@ -250,6 +253,7 @@ def test_running_device_detects_a_restored_service(
                     device.sync(retry_for_s=0)
             report = device.sync()
             assert (report.lost, report.filled) == (3, 2)
+            assert problems(device) == {"database": "database_repaired", "outbox": "events_lost"}
             assert plane.numbers("sensor") == [0, 0, 3, 4, 5, 6]
             assert plane.cursor("sensor") == (6, 6)
 

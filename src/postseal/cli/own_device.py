@@ -18,6 +18,7 @@ import sys
 import threading
 import time
 from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress
 from datetime import UTC, datetime
@@ -341,7 +342,7 @@ def _open_or_report(home: Home, open_device: Callable[[], D]) -> D:
 
 def _sync(args: Namespace) -> None:
     home = Home(args.home)
-    earlier_losses = len(list_losses(home.database))
+    earlier_losses = Counter(list_losses(home.database))
     with _open_or_report(home, partial(Device, args.home)) as device:
         if args.follow:
             _stay_connected(device, None)
@@ -369,8 +370,8 @@ def _sync(args: Namespace) -> None:
     notes = [c for c in conditions if c.subject in (TRANSPORT, LATENCY) or (c.subject, c.code) in IDLE_RECEIVERS]
     for problem in (*problems, *notes):
         say(str(problem))
-    if len(list_losses(home.database)) > earlier_losses:  # Only this run fails, because the device works again.
-        fail("a repair of the outbox may have lost events. See `postseal device status`.")
+    if Counter(list_losses(home.database)) - earlier_losses:  # Only this run fails, because the device works again.
+        fail("this device may have lost events. See `postseal device status`.")
     if has_waiting_results:
         fail(f"{WAITING}, and were not sent. Sync again. If this persists, see `postseal device status`.")
     if report.blocked or problems:

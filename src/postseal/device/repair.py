@@ -62,6 +62,10 @@ FIRST_BLOB: Final = 12  # Serial type of an empty blob. 13 is an empty text, 14 
 MAX_LEAD: Final = 1_000  # Sequences that a stream may have assigned without any other trace.
 READ_RETRY_S: Final = 5.0  # A repair retries unreadable blocks for this long, and then gives up their rows.
 COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
+EVENTS_LOST: Final = (
+    "{}: events missing from both the service and this device: {}. They are lost, unless they were command results"
+    " that newer results replaced. Heartbeats fill the gaps"
+)
 
 Row = dict[str, Any]
 Snapshot = dict[str, list[Row]]  # The tables `device` and `streams`.
@@ -71,6 +75,7 @@ SignatureCheck = Callable[[bytes, str, bytes], bool]  # See `KeyStore.is_signatu
 class _Report(msgspec.Struct, frozen=True):
     saved: int
     lost: int | None  # An upper bound for the missing pending and rejected events. None means unknown.
+    project: str = ""  # Set if the report is from `record_gaps`, and not from a repair.
 
 
 class _Frame(msgspec.Struct, frozen=True):
@@ -130,26 +135,52 @@ class _Pages:
         return read_at(self._file.fileno(), (number - 1) * PAGE, PAGE)
 
 
-def past_repairs(file: Path) -> Iterator[Condition]:
-    """Yield a condition for each repair whose damaged files still exist, oldest first."""
+def _read_reports(file: Path) -> dict[Path, _Report]:
+    reports = dict[Path, _Report]()
     with suppress(OSError):
         for folder in sorted(file.parent.glob("damaged-*"), key=lambda folder: (len(folder.name), folder.name)):
             with suppress(OSError, msgspec.DecodeError):
-                yield _describe(folder)
+                reports[folder] = _read_report(folder)
+    return reports
+
+
+def _read_report(folder: Path) -> _Report:
+    return msgspec.json.decode((folder / "report.json").read_bytes(), type=_Report)
+
+
+def past_repairs(file: Path) -> Iterator[Condition]:
+    """Yield a condition for each repair of the database or of a stream whose folder still exists."""
+    for folder, report in _read_reports(file).items():
+        with suppress(OSError):
+            yield _describe(folder, report)
 
 
 def list_losses(file: Path) -> list[int | None]:
     """Return an upper bound for each of `past_repairs` that may have lost events. None means an unknown number."""
-    losses = list[int | None]()
-    with suppress(OSError):
-        for report in file.parent.glob("damaged-*/report.json"):
-            with suppress(OSError, msgspec.DecodeError):
-                losses.append(msgspec.json.decode(report.read_bytes(), type=_Report).lost)
-    return [lost for lost in losses if lost != 0]
+    return [report.lost for report in _read_reports(file).values() if report.lost != 0]
 
 
-def _describe(folder: Path) -> Condition:
-    report = msgspec.json.decode((folder / "report.json").read_bytes(), type=_Report)
+def record_gaps(file: Path, project: str, count: int, *, is_service_restored: bool) -> str:
+    """Add a stream's filled gaps to `past_repairs`, and return a line for the log. The caller holds `syncing`."""
+    reports, folder = _read_reports(file), file.with_name(f"damaged-stream-{project}")
+    # A repair of the database has already counted the gaps that it left.
+    counted = sum(math.inf if each.lost is None else each.lost for each in reports.values() if not each.project)
+    if is_service_restored or count > counted:
+        report = _Report(0, count + (reports.get(folder, _Report(0, 0)).lost or 0), project)
+        with suppress(OSError):  # A fault of the disk must not stop the upload.
+            make_private_folder(folder)
+            replace_private(folder / "report.json", msgspec.json.encode(report))
+            return str(_describe(folder, report))
+    return EVENTS_LOST.format(project, count)
+
+
+def _describe(folder: Path, report: _Report) -> Condition:
+    if report.project:
+        advice = (
+            "If the application still has the events, send them again with the same idempotency keys."
+            f" Delete {folder} to end this message and the service's alert `events_lost`."
+        )
+        return Condition("outbox", "events_lost", EVENTS_LOST.format(report.project, report.lost), advice)
     lost = "an unknown number" if report.lost is None else f"up to {report.lost}"
     result = f"{report.saved} waiting events were saved, {lost} may be lost"
     text = f"the device's database was damaged and is repaired: {result}. A command can run again if its record is lost"
@@ -287,7 +318,7 @@ def finish(file: Path) -> Condition:
         number += 1
     file.with_name("damaged").rename(final)
     sync_folder(file.parent)
-    return _describe(final)
+    return _describe(final, _read_report(final))
 
 
 def replace(file: Path, copy: Path) -> None:

@@ -25,11 +25,12 @@ import msgspec
 from postseal.device.batches import Batcher, Pause, Verdict, count_bytes, post_batch
 from postseal.device.database import Inode, Unrepairable
 from postseal.device.events import PendingEvent, has_result_value, make_heartbeat
-from postseal.device.home import Condition, condition_log
+from postseal.device.home import Condition, Home, condition_log
 from postseal.device.http import NEW_CODE, NEW_NAME, RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.logs import log
 from postseal.device.outbox import RESTORED, Outbox, Stream
+from postseal.device.repair import record_gaps
 from postseal.device.responses import HiddenRefusal, Response, TooFewPermits, Unsigned, advise_on_request
 from postseal.device.store import Store, retry_repaired
 from postseal.device.system import start_timer, thread_state
@@ -47,10 +48,6 @@ REJECTED_LOG_INTERVAL_S: Final = 60.0  # The shortest time between two log lines
 MAX_STALLED_PASSES: Final = 3  # A project pauses after more immediate retries in a row that settle nothing.
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
-EVENTS_LOST: Final = (
-    "events missing from both the service and this device: %d. They are lost, unless they were command results"
-    " that newer results replaced. Heartbeats fill the gaps"
-)
 EVENTS_CLOSED: Final = (
     "this device cannot resend %d events at or below the replay floor. The service may have lost them."
     " Look for them in the feed"
@@ -205,8 +202,8 @@ class Job:
 class Sender:
     """Sends the events of one project, in one thread at a time."""
 
-    def __init__(self, store: Store, outbox: Outbox, project: str) -> None:
-        self._store, self._outbox, self.project = store, outbox, project
+    def __init__(self, home: Home, store: Store, outbox: Outbox, project: str) -> None:
+        self._home, self._store, self._outbox, self.project = home, store, outbox, project
         self.batcher = Batcher(outbox, project)
         self.pause: Pause | None = None  # Set from a failed attempt until the next progress.
         self.checked_s = time.monotonic()  # The start of the last routine check of the stream.
@@ -449,6 +446,7 @@ class Sender:
         cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
         if stream.blocked or remote.missing or cursors != {stream.next - 1}:
             missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
+            is_restored = remote.contiguous_through < stream.contiguous
             try:
                 self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
                 if lost := self._outbox.requeue(project, missing):
@@ -457,12 +455,13 @@ class Sender:
                     if closed := self._outbox.count_acknowledged(project, remote.replay_floor):
                         log.warning("%s: %s", project, EVENTS_CLOSED % closed)
             except (OutboxFull, HomeUnusable):
-                if remote.contiguous_through < stream.contiguous:
+                if is_restored:
                     self.gap_cause = "the service has lost events"
                 raise
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
-                log.warning("%s: %s", project, EVENTS_LOST % filled)  # Commands hide `condition_log`.
+                loss = record_gaps(self._home.database, project, filled, is_service_restored=is_restored)
+                log.warning("%s", loss)  # Commands hide `condition_log`.
             with suppress(OutboxFull):
                 self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
         self._reconciled_inode = self._store.inode

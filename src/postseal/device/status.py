@@ -62,7 +62,7 @@ SLOW_ADVICE: Final = (
 )
 LOG_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an idle device.
 # The sender, the repair and the receiver log these when they arise. Each later process would repeat the line.
-LOGGED_CODES: Final = ("events_rejected", "database_repaired", "handler_died", OutboxFull.code)
+LOGGED_CODES: Final = ("events_rejected", "events_lost", "database_repaired", "handler_died", OutboxFull.code)
 
 
 @dataclass(frozen=True, slots=True)

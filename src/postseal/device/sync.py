@@ -329,7 +329,7 @@ class Syncer:
         """Return the current streams with their senders."""
         streams = self._outbox.streams(with_retained=True)
         senders = self._senders = {
-            each.project: self._senders.get(each.project) or Sender(self._store, self._outbox, each.project)
+            each.project: self._senders.get(each.project) or Sender(self._home, self._store, self._outbox, each.project)
             for each in streams
         }
         return [(senders[stream.project], stream) for stream in streams]

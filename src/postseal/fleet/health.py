@@ -194,7 +194,7 @@ class Device(Result):
 
     `leftProjects` are those of `projects` that the device has left. `gaps` counts missing sequences, and
     `failedCommands` counts up to 1,000 dead letters per project. The members after `reportedAtMs` are the device's own
-    claims, and are null until its first report. `lostEvents` is the most events that repairs of the outbox have lost,
+    claims, and are null until its first report. `lostEvents` is the most events that repairs and restores have lost,
     or `unknown` if a repair could not count its loss. The service itself derives two values of `blockedReason`: a
     device with `credential_expired` recovers at its next sync, and a `locked_out` device needs a new code. If a device
     reports one of these values itself, the value gets the prefix `reported_`.

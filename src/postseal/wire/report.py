@@ -56,7 +56,7 @@ class DeviceReport(Struct, frozen=True, rename="camel"):
 
     `diskFreeBytes` excludes the space that the device keeps for a repair of its outbox. It is null if it is unknown,
     or below 100 MiB but at least a tenth of the disk.
-    `lostEvents` is the most events that repairs have lost. It is 2147483647 if a repair could not count its loss.
+    `lostEvents` is the most events that repairs and restores have lost. It is 2147483647 if the number is unknown.
     """
 
     client_version: Word
