@@ -289,7 +289,7 @@ sys.exit(code)""")
     first, second, third = operator("command", "list", tenant, "apollo", "--json").document["items"]
     assert '{"job":5}' in operator("command", "show", tenant, "apollo", first["command"]).text
     assert (second["kind"], second["text"]) == ("proposal-decision", "no job 5")
-    assert refused == f"postseal: command {second['command']} is rejected: unknown_job"
+    assert re.fullmatch(rf"postseal: command {second['command']} of kind \S+ is rejected: unknown_job", refused)
     assert failed.startswith(f"postseal: command {third['command']} failed and will be retried: ")
     assert summary == "postseal: commands to be retried later: 1"
     assert "no program 'no-such-program'. Give its full path" in device("receive", "--exec", "no-such-program").why

@@ -11,6 +11,7 @@ from plane import PROJECT, Plane, beat
 from fleet import issue
 from postseal.consumer import Commands, transport
 from postseal.device import Device, OutboxFull, Reject, sender
+from postseal.device.commands import Command, run_handler
 from postseal.device.home import condition_log
 
 
@@ -73,3 +74,8 @@ def test_a_forwarded_log_line_that_is_rejected_causes_no_further_line(
     device.send("acme.thing", {})
     device.sync()
     assert [line.partition(".")[0] for line in caplog.messages] == ["rejected events: 1", "rejected events: 2"]
+
+
+def test_a_command_without_a_handler_is_logged_with_its_kind_and_the_remedy(caplog: pytest.LogCaptureFixture):
+    run_handler({"a.rr": print}, Command("1", PROJECT, 1, "", "", "", 0, "a.r", {}))
+    assert "of kind a.r is rejected: unknown_kind. Add a handler" in caplog.text
