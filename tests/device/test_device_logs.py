@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -12,7 +13,7 @@ from fleet import issue
 from postseal.consumer import Commands, transport
 from postseal.device import Device, OutboxFull, Reject, sender
 from postseal.device.commands import Command, run_handler
-from postseal.device.home import condition_log
+from postseal.device.home import Conditions, condition_log
 
 
 def add_handler(monkeypatch: pytest.MonkeyPatch, emit: Callable[[logging.LogRecord], object]) -> Mock:
@@ -79,3 +80,20 @@ def test_a_forwarded_log_line_that_is_rejected_causes_no_further_line(
 def test_a_command_without_a_handler_is_logged_with_its_kind_and_the_remedy(caplog: pytest.LogCaptureFixture):
     run_handler({"a.rr": print}, Command("1", PROJECT, 1, "", "", "", 0, "a.r", {}))
     assert "of kind a.r is rejected: unknown_kind. Add a handler" in caplog.text
+
+
+def test_alternating_errors_are_logged_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    emit, conditions = add_handler(monkeypatch, Mock()), Conditions(tmp_path)
+
+    def count_lines() -> int:
+        emit.reset_mock()
+        for size in range(5):
+            for status, advice in ((502, ""), (502, f"The event has {size} kB."), (504, "")):
+                conditions.report("sending", "not_the_service", f"status {status}", advice)
+        return emit.call_count
+
+    assert [count_lines(), count_lines()] == [3, 0]
+    conditions.clear("sending")
+    assert count_lines() == 3
+    monkeypatch.setattr("postseal.device.home.LOG_AGAIN_S", 0)
+    assert count_lines() == 15

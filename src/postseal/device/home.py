@@ -35,6 +35,7 @@ STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no a
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
 TRANSPORT: Final = "transport"  # The subject of a failure of NATS.
+LOG_AGAIN_S: Final = 3_600.0  # The shortest time between two equal log lines, unless the condition ends in between.
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
 # A sparse file needs no block, so on a full disk its size stores one of these codes, counted from 1. Only append.
 SPARSE_CODES: Final = (
@@ -527,6 +528,7 @@ class Conditions:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self.logged: dict[str, Condition] = {}  # This process's own conditions, which a full disk cannot shorten.
+        self._logged_s: dict[str, dict[str, float]] = {}  # When each recent line was logged, by subject.
         self.is_closed = False  # Whether the Device was closed.
 
     def report(
@@ -606,6 +608,7 @@ class Conditions:
                 # The upkeep repeats its requests only later. It then reports a failure that had another cause.
                 if other.code in {ended.code, "report_failed"} - {*KEY_CODES}:
                     self.clear(other.subject)
+        self._logged_s.pop(subject, None)
         was_reported = self.logged.pop(subject, None) is not None  # A read-only disk has stored no file.
         with suppress(OSError):
             self._file(subject).unlink()
@@ -651,9 +654,16 @@ class Conditions:
                     self.expire(other, ABANDONED_S)
 
     def _log_once(self, condition: Condition) -> None:
-        if str(self.logged.get(condition.subject)) != str(condition):
-            self.logged[condition.subject] = condition
-            condition_log.warning("%s", str(condition), extra={"subject": condition.subject})
+        """Log a changed condition, unless it was logged recently. One fault can alternate between several errors."""
+        subject, now_s = condition.subject, time.monotonic()
+        if str(self.logged.get(subject)) == str(condition):
+            return
+        self.logged[subject] = condition
+        recent = {line: at_s for line, at_s in self._logged_s.get(subject, {}).items() if now_s - at_s < LOG_AGAIN_S}
+        line = condition.text + re.sub(r"\d+", "", condition.advice)  # The advice may have the size of each event.
+        if line not in recent:
+            self._logged_s[subject] = recent | {line: now_s}
+            condition_log.warning("%s", str(condition), extra={"subject": subject})
 
     def _file(self, subject: str) -> Path:
         return self._folder / f"condition.{subject}"
