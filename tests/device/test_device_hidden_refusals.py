@@ -1,5 +1,6 @@
 """A gateway replaces the body of every error response, so only the status of a refusal reaches the device."""
 
+import re
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
@@ -64,6 +65,23 @@ def test_an_expired_credential_is_recovered(plane: Plane, device: Device, has_lo
     with gateway(plane, device):
         assert device.sync(retry_for_s=0).acknowledged == 1
     assert device.status().conditions == []
+
+
+@pytest.mark.parametrize(
+    "path", ["/deliveries/claim", "/deliveries/settle", "/device/report", "/device/kinds", "/streams/sensor"]
+)
+def test_the_status_names_a_refused_request_once(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: str
+):
+    for interval in ("report.REPORT_INTERVAL_S", "sync.RECONCILE_INTERVAL_S", "sync.KINDS_INTERVAL_S"):
+        monkeypatch.setattr(f"postseal.device.{interval}", 0)
+    device.send("acme.unknown", {})
+    device.sync()
+    plane.deliver("sensor", 1)
+    with gateway(plane, device, lambda request: 403 if path.encode() in request else None), suppress(Unreachable):
+        device.sync(retry_for_s=0)
+        device.receive(print)
+    assert len(re.findall(rf"must allow \w+ \S+{path}", str(device.status().conditions))) == 1
 
 
 def test_a_gateway_that_blocks_the_recovery_is_named(plane: Plane, device: Device):

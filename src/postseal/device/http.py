@@ -299,7 +299,8 @@ class HttpClient:
         body, headers = msgspec.json.encode(document), {"Content-Type": "application/json"}
         if seed := seed or self.session.signing_seed():
             headers |= identity.sign_request(seed, method="POST", path=path, body=body)
-        return self.request("POST", path, body, headers, wait_s)
+        with responses.naming_request(f"POST {path}"):
+            return self.request("POST", path, body, headers, wait_s)
 
     def send(self, path: str, body: bytes, media_type: str) -> Response:
         """POST a body without a request signature."""

@@ -8,8 +8,8 @@ service's response to that request changes anything.
 import http.client
 import zlib
 from calendar import timegm
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
 from functools import partial
@@ -197,7 +197,19 @@ def advise_on_request(error: Unreachable, request: str, *, is_sync: bool = False
         return f"{error.advice} If the device uses short runs under a strict rate limit, {remedy}."
     if isinstance(error, TimedOut):
         return f"{error.advice} If the device uses short runs and responses take over a minute, {remedy}."
-    return error.advice if status in _GENERAL_STATUSES else f"{error.advice} A proxy must allow {request}.".lstrip()
+    hint = f" A proxy must allow {request}."
+    return error.advice if status in _GENERAL_STATUSES or hint in error.advice else (error.advice + hint).lstrip()
+
+
+@contextmanager
+def naming_request(request: str) -> Generator[None]:
+    """Name the request in the advice for a gateway's response, unless that is a rate limit."""
+    try:
+        yield
+    except Throttled:
+        raise
+    except ForeignResponse as error:
+        raise type(error)(error.status, advise_on_request(error, request)) from None
 
 
 def is_problem_document(headers: http.client.HTTPMessage) -> bool:

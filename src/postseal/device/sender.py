@@ -31,7 +31,14 @@ from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.logs import log
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.repair import record_gaps
-from postseal.device.responses import HiddenRefusal, Response, TooFewPermits, Unsigned, advise_on_request
+from postseal.device.responses import (
+    HiddenRefusal,
+    Response,
+    TooFewPermits,
+    Unsigned,
+    advise_on_request,
+    naming_request,
+)
 from postseal.device.store import Store, retry_repaired
 from postseal.device.system import start_timer, thread_state
 from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
@@ -615,7 +622,8 @@ def fetch_stream(http: HttpClient, store: Store, project: str) -> RemoteStream |
     """Return the service's stream, or None if the device has no access to the project."""
     device = read_identity(store).device
     try:
-        response = http.get(f"/v1/projects/{project}/streams/{device}")
+        with naming_request(f"GET /v1/projects/*/streams/{device}"):
+            response = http.get(f"/v1/projects/{project}/streams/{device}")
     except HiddenRefusal as error:
         # The enrolment has already shown that the device left this project, so a gateway's 404 is proof enough.
         select = "SELECT 1 FROM streams WHERE project = ? AND NOT open"

@@ -28,6 +28,7 @@ from postseal.device.home import Conditions, Home, stamp
 from postseal.device.http import Backoff, HttpClient, upkeep_pause_s
 from postseal.device.identity import KEYRING_ADVICE, KeyStore, Kinds, Renewer, is_waiting_for_keyring
 from postseal.device.outbox import RESTORED, Outbox, Stream
+from postseal.device.responses import naming_request
 from postseal.device.sender import BLOCKED, Job, Sender, SyncReport, explain_blocked, fetch_stream
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Reason, Unreachable
@@ -402,7 +403,7 @@ class Syncer:
             return False
         started_s, has_failed_before, pause_s = time.monotonic(), bool(conditions.get(subject)), 0.0
         try:
-            with conditions.watch(subject, stop):
+            with conditions.watch(subject, stop), naming_request("GET /v1/device/kinds"):
                 for kind in sorted(known := awaited & http.get("/v1/device/kinds").read(Kinds).kinds):
                     self._outbox.retry_kind(kind)
         except Unreachable:
