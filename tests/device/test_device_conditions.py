@@ -427,7 +427,7 @@ def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device):
     plane.query("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE tenant = %s")
     device.receive(print)
     assert problems(device) == {"destination": "destination_disabled"}
-    assert "--add-key" in device.status().conditions[0].advice  # Nobody can enable a deleted destination.
+    assert "--mode pull" in device.status().conditions[0].advice  # Nobody can enable a deleted destination.
 
 
 @pytest.mark.parametrize("is_disabled_first", [True, False])

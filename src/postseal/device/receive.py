@@ -465,8 +465,9 @@ class Receiver:
             return
         problem = f"deliveries to this device are disabled in {name_projects(claim.disabled)}"
         advice = (
-            "Ask an operator to enable the destination. If it was deleted, enrol again with a code from"
-            " `postseal device invite --add-key`. A retired device needs a new name and code."
+            "Ask an operator to enable the destination. If it was deleted, the operator runs"
+            " `postseal destination create TENANT PROJECT DEVICE --mode pull`."
+            " A retired device needs a new name and code."
         )
         codes = [stream.blocked for stream in streams] + [each.code for each in self._conditions.current()]
         if self._is_retired or Reason.STREAM_RETIRED in codes:
