@@ -13,6 +13,7 @@ from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
+from feed_project import Project
 from posting import DELIVERIES, Publisher, delivery, new_publisher, signing_site
 from raw_http import Answer, get, post, request
 from served import Site, running_site
@@ -226,8 +227,9 @@ def test_a_slow_schema_makes_a_small_event_cost_more(publisher: Publisher, monke
 
 
 @pytest.mark.parametrize("path", ["events", "streams/pump/envelopes"])
-def test_a_queued_read_is_refused_once_its_caller_is_in_debt(
-    publisher: Publisher, path: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("tokens", "status"), [(-50, 429), (-5, 200)])
+def test_a_queued_read_is_refused_once_its_caller_is_deep_in_debt(
+    publisher: Publisher, path: str, tokens: int, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: 500 concurrent reads were all admitted before the first one was charged for its page."""
     enrol(publisher.site.access, "pump", tenant=publisher.tenant)
@@ -235,11 +237,19 @@ def test_a_queued_read_is_refused_once_its_caller_is_in_debt(
 
     async def exchange_after_other_reads(*arguments: Any, **options: Any) -> Any:
         if options["tenant"] == publisher.tenant:
-            monkeypatch.setattr(RateLimiter, "_refill", Mock(return_value=Mock(tokens=-1)))
+            monkeypatch.setattr(RateLimiter, "_refill", Mock(return_value=Mock(tokens=tokens)))
         return await exchange(*arguments, **options)
 
     monkeypatch.setattr(Database, "exchange", exchange_after_other_reads)
-    assert publisher.read(f"/v1/projects/apollo/{path}", credential=credential).status == 429
+    assert publisher.read(f"/v1/projects/apollo/{path}", credential=credential).status == status
+
+
+def test_a_subscription_read_is_not_refused_for_its_own_cost(site: Site) -> None:
+    """A reader at its limit would use up every new permit without getting a page."""
+    project = Project.create(site)
+    assert project.call().status == 201  # This costs 10 of the 50 permits.
+    assert [project.get("events").status for _ in range(7)] == [200] * 7
+    assert [project.get("subscriptions/billing/events").status for _ in range(2)] == [200, 429]
 
 
 def test_a_poll_of_a_command_does_not_parse_its_payload(publisher: Publisher) -> None:

@@ -65,7 +65,6 @@ from postseal.wire.payload import LATEST_MS, describe_excess, describe_reserved
 SMALL_BATCH_BYTES = 64 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
-"""Processor time that costs one permit."""
 FIRST_POLL_S = 0.02
 LONGEST_POLL_S = 1.0
 

@@ -218,7 +218,7 @@ class FeedEndpoints:
         """
         query: PageQuery = request.query
         feed, waiting, authenticator = _feed(request), self._service.waiting, self._service.authenticator
-        deadline_s, admit = time.monotonic() + query.wait, partial(authenticator.require_no_debt, request.caller)
+        deadline_s, admit = time.monotonic() + query.wait, partial(authenticator.limit_debt, request.caller)
 
         async def read(after: int, check: str) -> FeedPage:
             reader = FeedReader(self._service.reads, feed, selection, with_envelopes=query.envelope, on_query=admit)

@@ -83,7 +83,7 @@ class StreamEndpoints:
     async def list_envelopes(self, request: ApiRequest[EnvelopesQuery, Nothing]) -> EnvelopePage:
         """List the envelopes of a stream. Set `wait` to long-poll for new ones."""
         query, deadline_s = request.query, time.monotonic() + request.query.wait
-        producer, admit = request.path["producer"], partial(self._authenticator.require_no_debt, request.caller)
+        producer, admit = request.path["producer"], partial(self._authenticator.limit_debt, request.caller)
         read = partial(streams.read_page, self._database, request.caller, request.project, producer, on_query=admit)
         page = await read(after=query.after, limit=query.limit)
         if query.wait and not page.items:

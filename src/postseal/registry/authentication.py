@@ -56,8 +56,9 @@ CALLS = Rate(per_s=2000, burst=20_000)
 CALL_PERMITS = 5
 """The fixed cost of a call."""
 BYTES_PER_PERMIT = 4096
-CPU_S_PER_PERMIT = 0.000_125
 """Bytes of request or response body that cost one more permit."""
+CPU_S_PER_PERMIT = 0.000_125
+"""Processor time that costs one permit."""
 OPERATOR_LIMITED = "too many requests: an operator's requests also count by their duration, so send fewer at once"
 COPIES_LIMITED = "the tenant's earlier broadcasts had too much data in total: retry later. Other calls still work"
 
@@ -224,6 +225,11 @@ class Authenticator:
         Call this after a wait. A caller could otherwise start many calls before the first one is charged for its work.
         """
         if self.calls.remaining(caller_key(caller)) < 0:
+            self.take_permits(caller, 0)
+
+    def limit_debt(self, caller: VerifiedIdentity) -> None:
+        """Like `require_no_debt`, but allow half a burst, so that a call is not refused for its own earlier charges."""
+        if self.calls.remaining(caller_key(caller)) < -self.calls.rate.burst / 2:
             self.take_permits(caller, 0)
 
     def has_few_permits(self, caller: VerifiedIdentity) -> bool:
