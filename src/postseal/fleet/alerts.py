@@ -124,8 +124,8 @@ INSERT INTO alert_feeds (tenant)
 (SELECT tenant FROM tenants EXCEPT SELECT tenant FROM alert_feeds EXCEPT SELECT tenant FROM fences) ORDER BY tenant
 ON CONFLICT DO NOTHING
 """
-# Rounds are a minute apart, and RELEASE_TENANT subtracts another minute. A longer time without any evaluation counts as
-# an outage of the service. The gap between one tenant's evaluations would not do: it grows with the number of tenants.
+# Rounds are a minute apart, and RELEASE_TENANT subtracts another minute. So 130 seconds without any evaluation count as
+# an outage of the service. One tenant's evaluations cannot show an outage: their gap grows with the number of tenants.
 RECORD_OUTAGE: LiteralString = """
 UPDATE alert_feeds SET resumed_at = now()
 WHERE tenant IN (
