@@ -209,7 +209,7 @@ def test_init_says_that_heartbeats_have_replaced_lost_events(device: Machine):
 def test_sync_fails_once_for_each_loss_that_it_finds(device: Machine):
     for _ in range(2):
         with closing(sqlite3.connect(device.home / "device.db")) as database, database:
-            database.execute("UPDATE streams SET next = next + 2")
+            database.execute("UPDATE streams SET next = next + 2, contiguous = next + 1, highest = next + 1")
         assert [device("sync").code, device("sync").code] == [1, 0]
 
 

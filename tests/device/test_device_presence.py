@@ -548,10 +548,17 @@ def test_a_report_counts_the_events_that_repairs_have_lost(plane: Plane, home: P
     assert shown(plane).lost_events is None
 
 
+def test_gaps_that_were_never_acknowledged_raise_no_alert(plane: Plane, home: Path, opened: Opened):
+    """`outbox drop` leaves such gaps on purpose, and a repair counts its own."""
+    device = opened(home)
+    device._store.write("UPDATE streams SET next = next + 2")
+    assert (device.sync().filled, device.status().conditions, shown(plane).lost_events) == (2, [], None)
+
+
 def test_events_missing_on_both_sides_stay_in_the_status_and_the_report(plane: Plane, home: Path, opened: Opened):
     for total in (2, 4):
         with Device(home) as device:
-            device._store.write("UPDATE streams SET next = next + 2")
+            device._store.write("UPDATE streams SET next = next + 2, contiguous = next + 1, highest = next + 1")
             device.sync()
         [condition] = Device.inspect(home).conditions
         assert (condition.code, shown(plane).lost_events) == ("events_lost", total)

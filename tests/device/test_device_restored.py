@@ -144,8 +144,8 @@ def require_repaired(plane: Plane, home: Path, opened: Opened, then: str) -> Non
         device.recover()
     plane.deliver(name)
     device.receive(runs.append)
-    assert device.sync().pending == 0
-    assert {*problems(device).values()} - {"events_lost"} == {"database_repaired"}  # A restore can add to the loss.
+    further_loss = {"outbox": "events_lost"} if (name, then) == ("events", "restore") else {}
+    assert (device.sync().pending, problems(device)) == (0, {"database": "database_repaired"} | further_loss)
     after, numbers = plane.retained(name), [number for number in plane.numbers(name) if number]
     assert before.items() <= after.items()
     assert plane.cursor(name) == (len(after), len(after))

@@ -160,18 +160,13 @@ def list_losses(file: Path) -> list[int | None]:
     return [report.lost for report in _read_reports(file).values() if report.lost != 0]
 
 
-def record_gaps(file: Path, project: str, count: int, *, is_service_restored: bool) -> str:
-    """Add a stream's filled gaps to `past_repairs`, and return a line for the log. The caller holds `syncing`."""
-    reports, folder = _read_reports(file), file.with_name(f"damaged-stream-{project}")
-    # A repair of the database has already counted the gaps that it left.
-    counted = sum(math.inf if each.lost is None else each.lost for each in reports.values() if not each.project)
-    if is_service_restored or count > counted:
-        report = _Report(0, count + (reports.get(folder, _Report(0, 0)).lost or 0), project)
-        with suppress(OSError):  # A fault of the disk must not stop the upload.
-            make_private_folder(folder)
-            replace_private(folder / "report.json", msgspec.json.encode(report))
-            return str(_describe(folder, report))
-    return EVENTS_LOST.format(project, count)
+def record_gaps(file: Path, project: str, count: int) -> None:
+    """Add events that a restored service has lost to `past_repairs`. The caller holds `syncing`."""
+    folder = file.with_name(f"damaged-stream-{project}")
+    earlier = _read_reports(file).get(folder, _Report(0, 0)).lost or 0
+    with suppress(OSError):  # A fault of the disk must not stop the upload.
+        make_private_folder(folder)
+        replace_private(folder / "report.json", msgspec.json.encode(_Report(0, earlier + count, project)))
 
 
 def _describe(folder: Path, report: _Report) -> Condition:

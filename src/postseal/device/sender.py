@@ -30,7 +30,7 @@ from postseal.device.http import NEW_CODE, NEW_NAME, RESPONSE_TIMEOUT_S, Backoff
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.logs import log
 from postseal.device.outbox import RESTORED, Outbox, Stream
-from postseal.device.repair import record_gaps
+from postseal.device.repair import EVENTS_LOST, record_gaps
 from postseal.device.responses import (
     HiddenRefusal,
     Response,
@@ -212,6 +212,7 @@ class Sender:
     def __init__(self, home: Home, store: Store, outbox: Outbox, project: str) -> None:
         self._home, self._store, self._outbox, self.project = home, store, outbox, project
         self.batcher = Batcher(outbox, project)
+        self._is_service_restored = False  # Whether its cursors have gone back since the last reconciliation.
         self.pause: Pause | None = None  # Set from a failed attempt until the next progress.
         self.checked_s = time.monotonic()  # The start of the last routine check of the stream.
         self._delivered_s = 0.0  # When a batch last reached the service.
@@ -453,7 +454,7 @@ class Sender:
         cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
         if stream.blocked or remote.missing or cursors != {stream.next - 1}:
             missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
-            is_restored = remote.contiguous_through < stream.contiguous
+            self._is_service_restored |= remote.contiguous_through < stream.contiguous
             try:
                 self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
                 if lost := self._outbox.requeue(project, missing):
@@ -462,16 +463,19 @@ class Sender:
                     if closed := self._outbox.count_acknowledged(project, remote.replay_floor):
                         log.warning("%s: %s", project, EVENTS_CLOSED % closed)
             except (OutboxFull, HomeUnusable):
-                if is_restored:
+                if remote.contiguous_through < stream.contiguous:
                     self.gap_cause = "the service has lost events"
                 raise
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
-                loss = record_gaps(self._home.database, project, filled, is_service_restored=is_restored)
-                log.warning("%s", loss)  # Commands hide `condition_log`.
+                log.warning("%s", EVENTS_LOST.format(project, filled))  # Commands hide `condition_log`.
+                if (
+                    lost or self._is_service_restored
+                ):  # `outbox drop` leaves gaps on purpose, and a repair counts its own.
+                    record_gaps(self._home.database, project, filled)
             with suppress(OutboxFull):
                 self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
-        self._reconciled_inode = self._store.inode
+        self._reconciled_inode, self._is_service_restored = self._store.inode, False
         self._on_compared()
         return True
 
@@ -501,7 +505,7 @@ class Sender:
         actions = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
         self._count(actions, job.report)
         if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
-            self._reconciled_inode = None  # The service has lost events. Find out which.
+            self._reconciled_inode, self._is_service_restored = None, True  # Find out which events it has lost.
             batcher.store_stuck()
             problem = "the service has lost events in a restore or a failover, so the device will resend them"
             raise Unreachable(problem, advice=f"{RETRIES} ask the service's operator.")
