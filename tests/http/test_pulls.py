@@ -413,6 +413,19 @@ def test_a_renewal_restarts_only_the_leases_of_its_device_and_cannot_be_replayed
     assert puller.publisher.site.ask(recorded).reason == "claim_repeated"
 
 
+def test_a_reused_token_finds_only_its_latest_leases(puller: Puller, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: each renewal joined all 10,000 leases of one token with their payloads."""
+    token = str(uuid4())
+    with as_owner(puller.publisher.site.access) as owner:
+        owner.execute("UPDATE destinations SET unordered = true WHERE tenant = %s", [puller.publisher.tenant])
+    deliveries = [puller.enqueue()[0] for _ in range(3)]
+    for _ in deliveries:
+        assert puller.ask(CLAIM, {"token": token, "limit": 1}).document["items"]
+    monkeypatch.setattr("postseal.delivery.pull.MAX_CLAIMED", 2)
+    renewed = puller.ask(CLAIM, {"token": token, "renew": True}).document["omitted"]
+    assert {each["delivery"] for each in renewed} == set(deliveries[1:])
+
+
 def test_claim_costs_one_permit_regardless_of_size(puller: Puller) -> None:
     puller.enqueue()
     renewal = {"token": str(uuid4()), "renew": True}

@@ -66,12 +66,13 @@ LEFT_PROJECTS: LiteralString = """
 SELECT unnest(left_projects) FROM devices WHERE tenant = %(tenant)s AND device = %(device)s
 """
 # The leases with a given token. ORDER BY makes the planner use the index by stage and due time.
+# A client may use one token for thousands of leases, so only the latest ones are joined.
 _LEASED: LiteralString = """unnest(%(streams)s::bigint[]) AS w (stream)
 CROSS JOIN LATERAL (
     SELECT * FROM queue q
     WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'pull' AND q.stage = 'leased'
-      AND q.token = %(token)s
-    ORDER BY q.due_at
+      AND q.token = %(token)s AND {condition}
+    ORDER BY q.due_at DESC LIMIT %(limit)s
 ) AS l
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = l.tenant AND d.stream BETWEEN l.stream AND l.stream
@@ -92,10 +93,10 @@ FROM (
     SELECT l.*, b.delivery, b.keyid, b.payload, b.signature, b.traceparent, d.project, d.destination, d.unordered,
            sum(octet_length(b.payload)) OVER (ORDER BY l.stream, l.sequence) AS total_bytes
     FROM {leased}
-    WHERE l.due_at > statement_timestamp() AND d.disabled_at IS NULL AND b.payload IS NOT NULL
+    WHERE d.disabled_at IS NULL AND b.payload IS NOT NULL
 ) AS found
 WHERE total_bytes <= %(max_bytes)s::bigint ORDER BY stream, sequence LIMIT %(limit)s
-""".replace("{leased}", _LEASED)
+""".replace("{leased}", _LEASED.format(condition="q.due_at > statement_timestamp()"))
 # A lease can be renewed even after its end, but not if the delivery has expired or was replaced. The rows are locked in
 # the same order as in a settlement, and the token is checked again under the lock.
 RENEW_LEASES: LiteralString = """
@@ -112,7 +113,7 @@ WITH leased AS MATERIALIZED (
 UPDATE queue q SET due_at = clock_timestamp() + make_interval(secs => %(lease_s)s)
 FROM owned m WHERE q.tenant = ANY (ARRAY[m.tenant]) AND q.stream = m.stream AND q.sequence = m.sequence
 RETURNING m.delivery::text, m.project, q.attempt
-""".replace("{leased}", _LEASED)
+""".replace("{leased}", _LEASED.format(condition="true"))
 
 
 class PullVerdict(StrEnum):
