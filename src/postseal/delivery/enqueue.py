@@ -9,7 +9,7 @@ import hashlib
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import groupby
@@ -483,6 +483,8 @@ class _Batch:
             targets = list(group)
             account, encoded, accepted_ms = await broadcast_queue.read_request(connection, self.tenant, number)
             request = decode_json(encoded, DeliveryRequest)
+            with suppress(ValueError):  # `add` refuses each copy of such data.
+                request = msgspec.structs.replace(request, canonical=canonical_json(request.data))
             # The data was validated at acceptance. A schema that has changed since then must not drop the command.
             kind = request.data["kind"]
             self.kinds = {kind: Kind(kind, {}, lambda _data: None)}

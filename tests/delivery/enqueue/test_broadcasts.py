@@ -39,6 +39,7 @@ from postseal.registry.signing_keys import PemFolder, SigningFailed
 from postseal.service.status import read_outbound_backlog
 from postseal.service.worker import composed_worker
 from postseal.settings import Settings
+from postseal.wire.envelope import canonical_json
 from postseal.wire.payload import Kind
 from until import until, until_async, waits_for_lock
 
@@ -80,6 +81,16 @@ async def test_concurrent_callers_and_relays_send_once(
     assert not any(map(keys, others))
     with as_owner(access) as owner:
         assert owner.execute("SELECT request FROM broadcasts").fetchall() == [(None,)]
+
+
+async def test_the_copies_share_one_encoding(
+    outbox: Outbox, devices: list[Destination], monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: 60 KB of small numbers took 80 ms for each device."""
+    await send(outbox, "command-1")
+    monkeypatch.setattr("postseal.delivery.enqueue.canonical_json", encode := Mock(wraps=canonical_json))
+    await drain(outbox)
+    assert ([keys(device) for device in devices], encode.call_count) == ([["command-1"]] * 3, 1)
 
 
 async def test_a_later_command_does_not_overtake(outbox: Outbox, devices: list[Destination]):
