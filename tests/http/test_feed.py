@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
@@ -126,6 +126,21 @@ def test_a_filter_costs_what_it_examines(project: Project, monkeypatch: pytest.M
     monkeypatch.setattr(Authenticator, "charge_caller", lambda _self, _caller, permits: charged.append(permits))
     assert project.read("kind=other") == []
     assert sum(charged) >= 10
+
+
+def test_a_filter_charges_once_for_each_item(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a returned event was charged twice, and an expired event that was not returned was free."""
+    project.send(project.a, *range(1, 101))
+    monkeypatch.setattr(Authenticator, "charge_caller", charge := Mock())
+
+    def cost(query: str) -> int:
+        charge.reset_mock()
+        assert project.get(f"events?{query}").document["items"]
+        return sum(call.args[-1] for call in charge.call_args_list)
+
+    assert cost("kind=heartbeat") == cost("device=a")
+    project.sql("DELETE FROM payloads WHERE tenant = %s")
+    assert cost("kind=heartbeat&limit=1") >= 10
 
 
 @pytest.mark.parametrize(("query", "status"), [("after=2&check=00", 409), ("after=0", 200)], ids=["lost", "trimmed"])

@@ -31,6 +31,7 @@ MAX_EVENTS = 1_000
 """Maximum events that one read scans when it filters by kind."""
 MAX_RANGES = 5_000
 """Maximum ranges that one read scans when it filters by device or partition."""
+ITEM_BYTES = 300  # The approximate size of an item without its data.
 RANGES_PER_PERMIT = 32
 MAX_PARTITIONS: Final = 64
 
@@ -192,6 +193,10 @@ class _Data(Struct):
 _PAYLOAD, _DATA = msgspec.json.Decoder(_Payload), msgspec.json.Decoder(_Data)
 
 
+def _count_permits(items: list[FeedItem]) -> float:
+    return sum(ITEM_BYTES + len(item.data or b"") for item in items) / BYTES_PER_PERMIT
+
+
 class FeedReader:
     """Reads a feed as the ingest role. The caller has authorised the project.
 
@@ -242,6 +247,8 @@ class FeedReader:
         examined = await self._load_events(wanted)
         # Expired events and closed ranges have no kind. They are returned, because they might have matched the filter.
         items = [item for item in examined if not selection.kind or item.kind in (UNSET, selection.kind)]
+        if selection.kind:  # The caller pays for the returned items through the size of the response.
+            self.permits += _count_permits(examined) - _count_permits(items[:limit])
         if len(items) >= limit:
             last = items[limit - 1]
         elif len(examined) < len(wanted) or len(wanted) == candidates:
@@ -319,8 +326,6 @@ class FeedReader:
                 self.traceparents[item.position] = traceparent
             if self._with_envelopes:
                 item.envelope = Raw(wrap(payload, keyid, signature))
-            if self._selection.kind:
-                self.permits += len(payload) / BYTES_PER_PERMIT
         return items
 
     async def _fetch(self, call: Call) -> list[tuple[Any, ...]]:
