@@ -143,3 +143,18 @@ async def test_slow_checks_follow_the_signature_and_cost_permits(
         assert encode.called
         with pytest.raises(RateLimited):
             await service.inbox.receive(device.inbound(device.envelope(1)))
+
+
+@pytest.mark.parametrize(("slow_s", "accepted"), [(0, 2), (1000, 4)])
+async def test_a_slow_batch_ends_once_its_caller_is_in_debt(
+    access: Access, device: Device, monkeypatch: pytest.MonkeyPatch, slow_s: int, accepted: int
+):
+    """Regression: twelve batches with a slow schema ran for a minute, and most of their debt was forgiven."""
+    lines = [device.envelope(sequence) for sequence in range(1, 5)]
+    monkeypatch.setattr("postseal.ingest.receive.SLOW_BATCH_S", slow_s)
+    monkeypatch.setattr("postseal.ingest.receive.BYTES_PER_EXTRA_PERMIT", len(lines[0]) // 60)
+    async with running_service(Settings(sync_burst=100, sync_permits_per_s=0.001), access) as service:
+        verdicts = await service.inbox.receive_batch(device.inbound(b"\n".join(lines)))
+    assert isinstance(verdicts, list)
+    results = [each.reason if isinstance(each, Refusal) else each.outcome for each in verdicts]
+    assert results == ["accepted"] * accepted + ["unavailable"] * (4 - accepted)

@@ -56,6 +56,8 @@ from postseal.wire.payload import (
 
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
+SLOW_BATCH_S = 1.0
+"""After this time, a batch ends early if its caller is in debt. Most of a slow batch's cost is not known in advance."""
 BYTES_PER_EXTRA_PERMIT = 8192
 CPU_S_PER_PERMIT = 0.000_5  # CPU time of payload checks per extra permit. It is rounded down, so most cost none.
 RESULT_PERMITS = 4  # Extra cost of a command's result, which needs a query of its own.
@@ -149,16 +151,21 @@ class Inbox:
         entries: list[Entry] = []
         unknown_kinds: set[str] = set()
         share = share_of(caller.tenant)
+        slow_from_s = time.monotonic() + SLOW_BATCH_S
         await share.begin()
         try:
             for line in lines:
                 entries.append(await self._check(caller, line, unknown_kinds))  # 2 to 4
                 await share.pause_if_busy()
+                if time.monotonic() >= slow_from_s and self.limiter.remaining(caller_key(caller)) < 0:
+                    break
         except Unavailable as error:
             return [unavailable(new_correlation_id()).with_cause(error) for _ in lines]
         if inbound.reauthenticate:
             await inbound.reauthenticate()
-        return await self._commit_batch(entries)  # 5 to 7
+        verdicts = await self._commit_batch(entries)  # 5 to 7
+        excess = Unavailable("the device has used up its rate limit: send this envelope again", is_excess=True)
+        return verdicts + [unavailable(new_correlation_id()).with_cause(excess) for _ in lines[len(entries) :]]
 
     async def refuse(self, inbound: Inbound, reason: Reason, detail: str) -> Refusal:
         """Audit a refusal by the HTTP layer. Beyond the rate limit, refusals share an audit event."""
