@@ -251,6 +251,8 @@ def test_running_device_detects_a_restored_service(
             if not retries:
                 with pytest.raises(Unreachable, match=r"has lost events.*will resend them"):
                     device.sync(retry_for_s=0)
+                assert device.status().streams[0].contiguous == 5  # The next process must see the restore too.
+                device = opened(tmp_path / "home")
             report = device.sync()
             assert (report.lost, report.filled) == (3, 2)
             assert problems(device) == {"database": "database_repaired", "outbox": "events_lost"}

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 import pytest
 from hostile import answer, between, forward, listening, problem
-from plane import Opened, Plane, program, set_url
+from plane import Opened, Plane, program, send, set_url
 
 from postseal.cli import own_device
 from postseal.device import Command, Device, Unreachable, background, claims, client
@@ -367,3 +367,15 @@ def test_a_download_that_works_later_ends_its_condition_without_a_handler(plane:
     set_url(device, plane.url)
     receiver.receive_built_in([], threading.Event())
     assert (faults, device.status().conditions) == ([], [])
+
+
+def test_a_partly_accepted_batch_counts_as_progress(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """The service ends a slow batch early if the device is in debt."""
+    plane.enrol(home := tmp_path / "home", "sensor")
+    monkeypatch.setattr("postseal.ingest.receive.SLOW_BATCH_S", 0)
+    monkeypatch.setattr("postseal.limits.RateLimiter.remaining", lambda _limiter, _key: -1)
+    send(device := opened(home), *range(1, 7))
+    assert device.sync(retry_for_s=0).acknowledged == 6
+    assert plane.numbers("sensor") == [*range(1, 7)]

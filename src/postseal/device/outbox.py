@@ -453,15 +453,13 @@ class Outbox:
             actions += self._run(begin, lambda writer: [writer.settle(*verdict, now_ms) for verdict in step])
         return actions
 
-    def update_cursors(self, project: str, contiguous: int, highest: int, *, unblock: bool) -> bool:
-        """Store the service's cursors. Return whether one moved backwards, which means the service was restored."""
-        has_regressed = self.requeue_repeats(project, contiguous, highest)
+    def update_cursors(self, project: str, contiguous: int, highest: int, *, unblock: bool) -> None:
+        """Store the service's cursors. Call `requeue_repeats` first."""
         update = "UPDATE streams SET contiguous = ?, highest = ? WHERE project = ?"
         self._store.write(update, contiguous, highest, project, durable=False)
         select = "SELECT 1 FROM streams WHERE project = ? AND blocked NOTNULL AND (? OR pending = 0)"
         if self._store.query(select, project, unblock):
             self.block(project, None)
-        return has_regressed
 
     def requeue_repeats(self, project: str, contiguous: int, highest: int) -> bool:
         """If a cursor moved backwards, queue the repeats that the service had under other sequences, and return True.

@@ -212,7 +212,6 @@ class Sender:
     def __init__(self, home: Home, store: Store, outbox: Outbox, project: str) -> None:
         self._home, self._store, self._outbox, self.project = home, store, outbox, project
         self.batcher = Batcher(outbox, project)
-        self._is_service_restored = False  # Whether its cursors have gone back since the last reconciliation.
         self.pause: Pause | None = None  # Set from a failed attempt until the next progress.
         self.checked_s = time.monotonic()  # The start of the last routine check of the stream.
         self._delivered_s = 0.0  # When a batch last reached the service.
@@ -454,7 +453,7 @@ class Sender:
         cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
         if stream.blocked or remote.missing or cursors != {stream.next - 1}:
             missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
-            self._is_service_restored |= remote.contiguous_through < stream.contiguous
+            is_restored = remote.contiguous_through < stream.contiguous
             try:
                 self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
                 if lost := self._outbox.requeue(project, missing):
@@ -463,19 +462,17 @@ class Sender:
                     if closed := self._outbox.count_acknowledged(project, remote.replay_floor):
                         log.warning("%s: %s", project, EVENTS_CLOSED % closed)
             except (OutboxFull, HomeUnusable):
-                if remote.contiguous_through < stream.contiguous:
+                if is_restored:
                     self.gap_cause = "the service has lost events"
                 raise
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
                 log.warning("%s", EVENTS_LOST.format(project, filled))  # Commands hide `condition_log`.
-                if (
-                    lost or self._is_service_restored
-                ):  # `outbox drop` leaves gaps on purpose, and a repair counts its own.
+                if is_restored:  # `outbox drop` leaves gaps on purpose, and a repair counts its own.
                     record_gaps(self._home.database, project, filled)
             with suppress(OutboxFull):
                 self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
-        self._reconciled_inode, self._is_service_restored = self._store.inode, False
+        self._reconciled_inode = self._store.inode
         self._on_compared()
         return True
 
@@ -504,11 +501,13 @@ class Sender:
             self._outbox.resume_at(project, highest + 1)
         actions = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
         self._count(actions, job.report)
-        if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
-            self._reconciled_inode, self._is_service_restored = None, True  # Find out which events it has lost.
+        if None in actions and self._outbox.requeue_repeats(project, contiguous, highest):
+            self._reconciled_inode = None  # `_reconcile` finds the lost events. It needs the old cursors.
             batcher.store_stuck()
             problem = "the service has lost events in a restore or a failover, so the device will resend them"
             raise Unreachable(problem, advice=f"{RETRIES} ask the service's operator.")
+        if None in actions:
+            self._outbox.update_cursors(project, contiguous, highest, unblock=True)
         if RefusalAction.BLOCK in actions:
             reason = reasons[actions.index(RefusalAction.BLOCK)]
             if job.renewer.replace_refused_key(reason, job.stop):
@@ -516,7 +515,7 @@ class Sender:
             self._outbox.block(project, reason)
             self._reconciled_inode = None
             return _Step.DONE
-        if RefusalAction.WAIT in actions:
+        if RefusalAction.WAIT in actions and (beyond or None not in actions):  # A partly accepted batch is progress.
             self._reconciled_inode = None  # An earlier event may be missing.
             return _Step.LOST if has_other_events else _Step.DEFER
         return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
