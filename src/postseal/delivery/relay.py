@@ -15,6 +15,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, LiteralString
 from uuid import UUID
@@ -34,6 +35,7 @@ from postseal.delivery.store import DestinationLock, find_locks
 from postseal.errors import Unavailable
 from postseal.limits import Cache, pause_if_busy
 from postseal.logs import cause_of, logging_errors
+from postseal.registry.kinds import TenantKinds
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode, gives_up
 from postseal.tasks import wait_until_set
 from postseal.wire.envelope import decode_json
@@ -152,7 +154,8 @@ class Relay:
         poll_s: float,
         on_commit: Callable[[], None] = lambda: None,
     ) -> None:
-        self._outbox = outbox
+        # A stale schema could refuse a valid intent, and later intents would then overtake it.
+        self._outbox = replace(outbox, tenant_kinds=TenantKinds(ttl_s=0))
         self._database = database
         self._poll_s = poll_s
         self._on_commit = on_commit

@@ -48,8 +48,8 @@ _compiled = Cache[str, tuple[dict[bytes, Kind], int]](
 class TenantKinds:
     """Reads and caches the kinds of all tenants. The absence of a kind is not cached."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._digests = Cache[tuple[str, str], bytes](entries=CACHE_ENTRIES, ttl_s=CACHE_TTL_S, clock=clock)
+    def __init__(self, clock: Callable[[], float] = time.monotonic, ttl_s: float = CACHE_TTL_S) -> None:
+        self._digests = Cache[tuple[str, str], bytes](entries=CACHE_ENTRIES, ttl_s=ttl_s, clock=clock)
 
     def peek(self, tenant: str, name: str) -> Kind | None:
         """Return a kind if it is cached."""

@@ -688,3 +688,16 @@ async def test_large_retries_leave_room_for_new_intents(access: Access, destinat
     insert_intent(access, data=json.dumps(decision()))
     count = await relay.once()
     assert (destination.highest(), count) == (1, 3)
+
+
+@pytest.mark.usefixtures("public_key")
+async def test_a_replaced_kind_applies_to_the_next_intent(access: Access, destination: Destination, relay: Relay):
+    """Regression: the cached schema refused valid intents, and later intents overtook them."""
+    put = "INSERT INTO kinds VALUES ('acme', 'acme.config', %s, 'x')"
+    for data in ({"kind": "acme.config"}, {"kind": "acme.config", "gain": 1}):
+        with as_owner(access) as owner:
+            owner.execute("DELETE FROM kinds")
+            owner.execute(put, [json.dumps(infer_schema([data]))])
+        insert_intent(access, data=json.dumps(data))
+        await relay.once()
+    assert (waiting(access), destination.highest()) == ({}, 2)
