@@ -63,7 +63,7 @@ from postseal.delivery.relay import (
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.store import FIND_EXISTING, FIND_LOCKED, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
-from postseal.fleet.alert_rules import COMMAND_STALLED, INTENTS_REFUSED
+from postseal.fleet.alert_rules import COMMAND_STALLED, DESTINATION_FAILS, INTENTS_REFUSED
 from postseal.fleet.alerts import OBSERVE_UNCLAIMED
 from postseal.fleet.health import FIND_PAGE, REJECTS_COMMANDS, find_among
 from postseal.fleet.rejected_events import FIND_DUE_COMMANDS
@@ -363,6 +363,13 @@ def test_unclaimed_commands_are_found_by_their_stream(database: Access):
         assert HEAD in probes
         assert ("settlements_pkey", {"tenant", "stream"}) in probes
         assert NAME in probes or statement == OBSERVE_UNCLAIMED
+
+
+def test_expired_pushes_are_found_by_their_sequence(database: Access):
+    nodes = [each for each in planned(database, DESTINATION_FAILS).nodes if "Index Cond" in each]
+    probes = [(node["Index Name"], columns_of(node["Index Cond"])) for node in nodes]
+    for probe in (HEAD, SETTLEMENT, DELIVERY, ("attempts_pkey", {"tenant", "stream", "sequence"})):
+        assert probe in probes
 
 
 def test_locks_are_taken_in_order(database: Access):

@@ -337,6 +337,70 @@ async def test_the_alert_for_a_failing_destination_says_how_to_end_the_backoff(w
     assert alert.detail.endswith("then run `postseal delivery send-now`")
 
 
+async def test_the_alert_for_a_failing_destination_with_only_dead_letters_says_to_redrive(
+    watched: Watched, access: Access
+):
+    watched.watch("destination_failing")
+    orders = new_destination(access)
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
+    orders.end(1, "dead", "status_5xx")
+    await watched.evaluate("UPDATE destination_health SET failing_since = now()", WAIT)
+    [alert] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    assert "then run `postseal dead-letter redrive`" in alert.detail
+
+
+async def test_deliveries_that_expire_after_failures_raise_an_alert(watched: Watched, access: Access):
+    """Regression: an empty queue, or a single success, hid that most deliveries expired."""
+    watched.watch("destination_failing")
+    cases = {  # The status of a recorded attempt, seconds since the last failure, and seconds until the expiry.
+        "down": (None, 600, -1),
+        "flaky": (500, 0, -1),
+        "busy": (500, 0, -1),
+        "recovered": (500, 600, -1),
+        "replaced": (500, 0, 3600),
+        "limits-with-429": (None, 0, -1),
+        "limits-with-503": (503, 0, -1),
+    }
+    record = """
+        WITH tried AS (
+            INSERT INTO attempts SELECT 'acme', %(stream)s, 1, 1, now(), 'status_5xx', %(status)s::smallint
+            WHERE %(status)s::smallint IS NOT NULL
+        ), expiring AS (
+            UPDATE deliveries SET expires_at = signed_at + %(expiry_s)s * interval '1 s' WHERE stream = %(stream)s
+        )
+        UPDATE destination_health
+        SET last_failure_at = now() - %(ago_s)s * interval '1 s', failing_since = CASE WHEN %(is_down)s THEN now() END
+        WHERE stream = %(stream)s"""
+    for name, (status, ago_s, expiry_s) in cases.items():
+        destination, total = new_destination(access, name), 22 if name == "busy" else 1
+        await watched.outbox.enqueue("acme", "apollo", [delivery_request(name) for _ in range(total)], "test")
+        destination.end(1, "expired")
+        for sequence in range(3, total + 1):
+            destination.end(sequence, "delivered")
+        values = {"status": status, "ago_s": ago_s, "expiry_s": expiry_s, "is_down": name == "down"}
+        with as_owner(access) as owner:
+            owner.execute(record, values | {"stream": destination.stream})
+    await watched.evaluate("SELECT", WAIT)
+    assert await watched.firing() == {f"destination_failing destination/{name}" for name in ("down", "flaky", "busy")}
+    later = """
+        UPDATE settlements SET settled_at = settled_at - interval '17 minutes';
+        UPDATE deliveries SET expires_at = expires_at - interval '17 minutes'"""
+    await watched.evaluate(later, WAIT)
+    assert not await watched.firing()
+
+
+async def test_a_pause_raises_an_alert_after_ten_minutes_without_a_success(watched: Watched, access: Access):
+    watched.watch("destination_failing")
+    new_destination(access)
+    new_destination(access, "idle")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
+    pause = "UPDATE destination_health SET last_code = 'status_5xx', paused_until = now() + interval '1 hour'"
+    success = "UPDATE destination_health SET last_success_at = now()"
+    assert await watched.evaluate(f"{success}; {pause}", WAIT) == []
+    assert await watched.evaluate(f"{success} - interval '11 minutes'", WAIT) == ["firing"]
+    assert await watched.evaluate(success, WAIT) == ["firing", "resolved"]
+
+
 async def test_an_incident_fires_and_ends_although_the_clock_was_set_back(watched: Watched):
     watched.watch("device_silent")
     set_back = "UPDATE incidents SET changed_at = now() + interval '1 day'"
