@@ -119,6 +119,21 @@ def test_rare_random_pauses_do_not_keep_lowering_the_rate():
     assert taken > 8 * 2400
 
 
+@pytest.mark.parametrize(("waiting_since_us", "is_paced"), [(0, True), (1, True), (3, False)])
+def test_two_long_pauses_confirm_a_limit_only_with_a_backlog(waiting_since_us: int, is_paced: bool):
+    """Light traffic was measured as the receiver's limit, and a later burst took a quarter of an hour."""
+    flow = Flow(16, 0.0)
+    for now_s in (0.0, 35.0):
+        flow.room(now_s, 0)
+        flow.record(AttemptResult(), began_s=now_s, now_s=now_s)
+        flow.on_scanned(2, waiting_since_us)
+        flow.on_scanned(0, waiting_since_us)  # as after a claim
+        flow.record(AttemptResult(Code.RATE_LIMITED, 30.0), began_s=now_s, now_s=now_s)
+        flow.on_scanned(2, 0)  # The refused delivery is due again.
+    flow.room(65.0, 0)
+    assert (flow.room(70.0, 0) == 1) == is_paced
+
+
 def test_a_low_rate_ends_after_twenty_minutes_without_a_pause():
     flow = Flow(16, 0.0)
     for now_s in (0.0, 61.0):

@@ -68,6 +68,8 @@ class Due(Struct, frozen=True, gc=False):
     """Whether the database records the destination as failing. A new worker knows nothing else about it."""
     paused_s: float = 0.0
     """The rest of the stored pause. Nothing is due during a pause."""
+    last_success_us: int = 0
+    """The time of any worker's latest success, or 0 if it is unknown."""
 
 
 DUE_PUSHES: LiteralString = """
@@ -104,10 +106,11 @@ WITH RECURSIVE streams AS ({streams})
 SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
        floor(greatest(date_part('epoch', due.fresh), 0) * 1e6)::bigint, coalesce(h.resumes, 0),
        h.failing_since IS NOT NULL,
-       greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0)
+       greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0),
+       (greatest(date_part('epoch', h.last_success_at), 0) * 1e6)::bigint
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s
 LEFT JOIN LATERAL (
-    SELECT h.paused_until, h.resumes, h.failing_since FROM destination_health h
+    SELECT h.paused_until, h.resumes, h.failing_since, h.last_success_at FROM destination_health h
     WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
 ) AS h ON true
 LEFT JOIN LATERAL (
@@ -314,6 +317,8 @@ class Concurrency:
         # Any change of `resumes` replaces the flow, because a failover can lower it. Pushes in flight keep the old one.
         if due.resumes and due.resumes != self.get_flow(*destination).resumes:
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
+        if flow := self._flows.get(destination):
+            flow.on_scanned(due.last_success_us, 0 if due.retries_due else due.fresh_from_us)
         if self._available(*destination, due.is_failing) <= 0:
             return False
         room = self._room(destination, self._by_destination[destination])

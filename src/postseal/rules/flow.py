@@ -70,6 +70,8 @@ class Flow:
         self._paused_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
         self._limited_s = -inf  # the time of the first success after the latest pause for a refusal
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
+        self._last_success_us = 0  # of all workers, on the database's clock
+        self._is_accepting = False  # whether that time has advanced since the latest pause for a refusal
 
     @property
     def is_probing(self) -> bool:
@@ -133,6 +135,13 @@ class Flow:
             self._pause(max(_grow_pause(self._pauses), self._outage_pause_s), now_s)
         return None
 
+    def on_scanned(self, last_success_us: int, waiting_since_us: int) -> None:
+        """Record the stored times of any worker's latest success and of the oldest due delivery. 0 means unknown."""
+        if last_success_us > self._last_success_us:
+            self._last_success_us, self._is_accepting = last_success_us, True
+        if not self._pacer.is_refused:  # The pause itself causes a backlog.
+            self._pacer.has_backlog = waiting_since_us <= self._last_success_us
+
     def on_paused(self, pause_s: float, now_s: float) -> None:
         """Treat a long pause that another worker stored as a refusal. Otherwise only that worker would slow down."""
         if pause_s > LONG_PAUSE_S and not self.is_paused(now_s):
@@ -166,6 +175,8 @@ class Flow:
         is_first = now_s - self._paused_s > FORGET_PAUSE_S
         self._pause(max(pause_s, self._outage_pause_s) if attempted.throttled else pause_s, now_s)
         self._pacer.slowed_s = now_s
+        if self._is_accepting:  # This worker's growing pause must not stop the workers that succeed.
+            pause_s, self._is_accepting = max(requested_s, FIRST_PAUSE_S), False
         return Pause(pause_s, is_first) if attempted.throttled else None
 
     def _pause(self, pause_s: float, now_s: float) -> None:
@@ -206,10 +217,12 @@ class Pacer:
     * The rate recovers within seconds at first, and slowly once a second refusal confirms a limit.
     * A long pause soon after another is a relapse. It halves the rate, because the measured rate was only a burst.
     * A long pause at a rate well below the best so far is probably random, so the rate recovers within seconds.
+    * A long pause without a backlog confirms no limit, because the measured rate was only the demand.
     """
 
     def __init__(self, now_s: float) -> None:
         self.slowed_s = -inf  # the start of the latest pause for a refusal
+        self.has_backlog = True  # whether the latest success left deliveries waiting
         self._rate: float | None = None  # at `_resumed_s`; None means no limit
         self._resumed_s = -inf
         self._growth_s = QUICK_GROWTH_S
@@ -261,6 +274,7 @@ class Pacer:
         self._best_rate = max(self._best_rate, self._round_accepted / max(1.0, paused_until_s - self._round_began_s))
         self._accepted, self._round_accepted, self._round_began_s = 0.0, 0, paused_until_s
         self._since_s = self._next_s = now_s
+        self.has_backlog = True
         self._resumed_s = min(now_s, paused_until_s + LONGEST_PAUSE_S)  # An idle worker may call this much later.
 
     def _set_rate(self, pause_s: float) -> None:
@@ -270,7 +284,8 @@ class Pacer:
         # A first refusal confirms no limit. Nor does one below the measured rate, because slowing down did not help.
         # A receiver that allows bursts looks the same, so assume this only if the pause is short and an error is cheap.
         is_in_doubt = self._rate is None or (self._growth_at(self.slowed_s) < 1 and pause_s < SHORT_PAUSE_S)
-        if is_random or (is_in_doubt and not is_relapse):
+        is_light_traffic = pause_s > LONG_PAUSE_S and not self.has_backlog and self._growth_s == QUICK_GROWTH_S
+        if is_random or is_light_traffic or (is_in_doubt and not is_relapse):
             self._growth_s = QUICK_GROWTH_S
         else:
             self._growth_s = min(max(GROWTH_S, GROWTH_PAUSES * pause_s), SLOWEST_GROWTH_S)
@@ -285,7 +300,7 @@ class Pacer:
     def _rate_at(self, now_s: float) -> float | None:
         growth = self._growth_at(now_s)
         if growth > UNLIMITED_GROWTH or now_s - self._resumed_s > LONGEST_LIMIT_S:
-            self._rate = None
+            self._rate, self._growth_s = None, QUICK_GROWTH_S
         return None if self._rate is None else self._rate * growth
 
 

@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from queueing import StillClock, make_destination
+from queueing import StillClock, make_destination, sql
 
 from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery import schedule
 from postseal.delivery.schedule import Concurrency, Due, Position, RoundRobin, TenantScheduler, find_due
+from postseal.rules.delivery import AttemptResult, Code
 
 pytestmark = pytest.mark.anyio
 
@@ -249,6 +250,24 @@ async def test_slow_scans_are_rare_during_a_backlog(
         await scheduler.next_batch(lambda _due: False)
         assert len(pages) == scans
         clock.now_s += 0.6 * schedule.SCAN_EVERY_S
+
+
+async def test_a_growing_pause_is_shared_only_while_no_worker_succeeds(
+    access: Access, database: Database, clock: StillClock
+):
+    """A receiver took one request at a time. The worker that kept coming second paused all workers for minutes."""
+    concurrency = Concurrency(total=100, per_destination=10, clock=clock)
+    flow = concurrency.get_flow("acme", with_deliveries(access, "acme", "a")[0].stream)
+    stored: list[float] = []
+    for has_succeeded, requested_s in [(True, None), (True, None), (True, 3.0), (False, None), (False, None)]:
+        if has_succeeded:
+            sql(access, "UPDATE destination_health SET last_success_at = now()")
+        assert await RoundRobin(database, clock).next_batch(concurrency.has_room)
+        pause = flow.record(AttemptResult(Code.RATE_LIMITED, requested_s), began_s=clock(), now_s=clock())
+        assert pause
+        stored.append(pause.seconds)
+        clock.now_s = flow.paused_until_s
+    assert stored == [1, 1, 3, 8, 16]
 
 
 def due(stream: int, tenant: str = "acme") -> Due:
