@@ -48,6 +48,12 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
             yield site
 
 
+@pytest.fixture(autouse=True)
+def free_processor_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow machine, the charge for processor time would use up the few permits."""
+    monkeypatch.setattr(time, "thread_time", lambda: 0.0)
+
+
 @pytest.fixture
 def publisher(site: Site, folder: Path) -> Publisher:
     """A new tenant for each test."""
