@@ -238,9 +238,8 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     if request.adds_key:
         operator.warnings.add(
             "the old keys and credentials stay valid. If this invitation changes the device's projects, they expire"
-            " after `rotation_overlap_hours`."
-            " To replace the hardware, first run `postseal key revoke` and `postseal credential revoke`."
-            " Otherwise the old unit can take commands and block the new one"
+            " after `rotation_overlap_hours`. To replace the hardware, first run `postseal key revoke` and"
+            " `postseal credential revoke`. Otherwise the old unit can take commands and block the new one"
         )
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 
