@@ -18,7 +18,8 @@ from postseal.database import arrays
 from postseal.database.access import Access
 from postseal.database.exchange import Call, Statement, exchange
 from postseal.database.pool import Connection, Database, Part, connect
-from postseal.database.transaction import ROLLBACK, in_one_exchange
+from postseal.database.transaction import ROLLBACK, in_one_exchange, read_rows
+from postseal.errors import DatabaseBusy
 from until import until, until_async
 
 pytestmark = pytest.mark.anyio
@@ -259,6 +260,17 @@ async def test_a_pool_works_after_a_failed_call(shared_access: Access):
                 lambda connection: in_one_exchange(connection, [on(DIVIDE, 1)]), tenant=None
             )
             assert answer.rows == [(1,)]
+
+
+async def test_a_read_is_repeated_after_a_lost_connection_but_not_after_a_timeout(shared_access: Access):
+    """Regression: a feed read that timed out ran again, and was then reported as an unusable database."""
+    lose = Statement("SELECT pg_terminate_backend(pg_backend_pid())")()
+    shorten = Statement("SET LOCAL statement_timeout = 1")()
+    attempts = [[lose], [shorten, on(SLEEP, 30)], [PID()]]
+    async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database:
+        with pytest.raises(DatabaseBusy):
+            await database.exchange(lambda connection: read_rows(connection, *attempts.pop(0)), tenant=None)
+    assert attempts == [[PID()]]
 
 
 @both_modes

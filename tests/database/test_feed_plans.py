@@ -8,7 +8,7 @@ from fleet import as_owner
 from orders import transact
 from postseal.database.access import Access
 from postseal.database.exchange import Statement
-from postseal.database.transaction import SET_BOUNDS_AND_PLANS, Connection
+from postseal.database.transaction import SET_BOUNDS_AND_PLANS, Connection, execute_indexed
 from postseal.feed import events, pusher
 from postseal.registry import feed
 
@@ -86,7 +86,7 @@ def test_finding_due_webhooks_takes_linear_work(access: Access, analysed: str):
         owner.execute(FILL_WEBHOOKS + ("ANALYZE" if analysed == "filled" else ""))
 
     async def count_rows_read(connection: Connection) -> int:
-        assert await pusher.find_due(connection)
+        assert (await execute_indexed(connection, pusher.FIND_DUE, {"per_tenant": 1})).rowcount
         return (await (await connection.execute(ROWS_READ)).fetchall())[0][0]
 
     assert transact(access, count_rows_read) <= 3 * 500

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from fleet import as_owner
+from fleet import as_owner, kept_session
 from orders import (
     URL,
     Recipient,
@@ -301,7 +301,11 @@ def test_disabled_and_paused_destinations_are_not_overdue(access: Access):
 
 
 def scan(access: Access, after: Position = START, limit: int = 100) -> list[Due]:
-    return transact(access, lambda c: find_due(c, after=after, limit=limit))
+    async def find() -> list[Due]:
+        async with kept_session(access, access.of(Part.DELIVERY)) as connection:
+            return await find_due(connection, after=after, limit=limit)
+
+    return asyncio.run(find())
 
 
 def due(access: Access) -> list[Due]:

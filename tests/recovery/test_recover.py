@@ -94,7 +94,7 @@ async def test_extreme_values_fail_no_background_work_that_spans_tenants(copy: A
             UPDATE feed_ranges SET last_position = -9223372036854775808
             WHERE ctid = (SELECT min(ctid) FROM feed_ranges)""")
     async with Database(copy.of(Part.DELIVERY), prepare=True, size=1) as delivery:
-        due = await delivery.transact(lambda c: find_due(c, after=START, limit=10), tenant=None)
+        due = await delivery.exchange(lambda c: find_due(c, after=START, limit=10), tenant=None)
     assert any(each.fresh_due for each in due)
     async with composed_sweep(Settings(), copy) as sweeper:
         assert (await sweeper.once()).expiries_set

@@ -10,7 +10,7 @@ import asyncio
 import select
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any, Final, LiteralString, Self, TypeVar
 from weakref import WeakSet
 
@@ -267,12 +267,18 @@ async def in_transaction(
     return result
 
 
-async def in_one_exchange(connection: Connection, calls: Sequence[Call], tenant: str | None = None) -> list[Result]:
-    """Like `in_transaction`, but run `calls` in a single round trip. Any exception closes the connection."""
+async def in_one_exchange(
+    connection: Connection, calls: Sequence[Call], tenant: str | None = None, *, is_read: bool = False
+) -> list[Result]:
+    """Like `in_transaction`, but run `calls` in a single round trip. Any exception closes the connection.
+
+    With `is_read`, a lost connection raises NotBegun, so that the pool repeats the calls on another one.
+    """
     begin = [*BEGIN_WITH_INDEX_PLANS, _REQUIRE_ACTIVE(tenant=tenant.encode())] if tenant else BEGIN_WITH_INDEX_PLANS
     with CommitWitness(connection) as witness:
         try:
-            *results, committed = await exchange(connection, [*begin, *calls, COMMIT])
+            async with first_round_trip(connection) if is_read else nullcontext():
+                *results, committed = await exchange(connection, [*begin, *calls, COMMIT])
             witness.require_commit(committed.tag)
         except BaseException as error:
             await abort(connection)
@@ -282,6 +288,11 @@ async def in_one_exchange(connection: Connection, calls: Sequence[Call], tenant:
                 raise NotBegun(str(error)) from None
             raise
     return results[len(begin) :]
+
+
+async def read_rows(connection: Connection, *calls: Call, tenant: str | None = None) -> list[tuple[Any, ...]]:
+    """Run calls that change nothing as a whole transaction, and return the last call's rows. Use this for polling."""
+    return (await in_one_exchange(connection, calls, tenant, is_read=True))[-1].rows
 
 
 async def _roll_back(connection: Connection, error: BaseException) -> None:

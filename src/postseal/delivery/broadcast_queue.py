@@ -12,7 +12,8 @@ from msgspec import Struct
 
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
-from postseal.database.transaction import Connection, execute_indexed
+from postseal.database.exchange import Statement
+from postseal.database.transaction import Connection, execute_indexed, read_rows
 from postseal.rules.delivery import State
 
 MAX_TARGETS: Final = 1_000  # per transaction
@@ -210,12 +211,12 @@ async def finish(connection: Connection, tenant: str, project: str) -> None:
     await execute_indexed(connection, FINISH, values | {"correlation_id": UUID(bytes=new_correlation_id())})
 
 
-LIST_PROJECTS: LiteralString = """
+_LIST_PROJECTS = Statement("""
 SELECT tenant, array_agg(DISTINCT project ORDER BY project) FROM broadcasts
 WHERE request IS NOT NULL AND tenant NOT IN (SELECT tenant FROM fences) GROUP BY tenant
-"""
+""")
 
 
 async def list_projects(connection: Connection) -> list[tuple[str, list[str]]]:
     """Return the projects that have unfinished broadcasts, by tenant."""
-    return await (await connection.execute(LIST_PROJECTS)).fetchall()
+    return await read_rows(connection, _LIST_PROJECTS())

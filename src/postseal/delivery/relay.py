@@ -27,8 +27,9 @@ from psycopg.errors import QueryCanceled
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
+from postseal.database.exchange import Statement
 from postseal.database.pool import Database, is_persistent
-from postseal.database.transaction import SET_PLANS, Connection, execute_indexed
+from postseal.database.transaction import Connection, execute_indexed, read_rows
 from postseal.delivery import broadcast_queue
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
 from postseal.delivery.store import DestinationLock, find_locks
@@ -192,9 +193,9 @@ class Relay:
         """Make the first intent of blocked destinations due. A tenant's destinations take turns. Raises Unavailable."""
 
         async def list_tenants(connection: Connection) -> list[str]:
-            return [tenant async for (tenant,) in await execute_indexed(connection, BLOCKED_TENANTS, {})]
+            return [tenant for (tenant,) in await read_rows(connection, _BLOCKED_TENANTS())]
 
-        for tenant in await self._database.transact(list_tenants, tenant=None):
+        for tenant in await self._database.exchange(list_tenants, tenant=None):
             if stop and stop.is_set():
                 break
             with logging_errors("intents_not_read", tenant=tenant):
@@ -206,7 +207,7 @@ class Relay:
 
         A tenant's projects take turns, and so do a project's destinations. A backlog then starves no other device.
         """
-        listed = await self._database.transact(broadcast_queue.list_projects, tenant=None)
+        listed = await self._database.exchange(broadcast_queue.list_projects, tenant=None)
         due = {tenant: projects for tenant, projects in listed if not self._failed_tenants.peek(tenant)}
 
         async def serve(tenant: str) -> int:
@@ -235,9 +236,10 @@ class Relay:
         due, after = list[str](), ""
 
         async def next_page(connection: Connection) -> list[str]:
-            return [tenant async for (tenant,) in await connection.execute(ACTIVE_TENANTS, [after, TENANTS_PER_PAGE])]
+            find = _ACTIVE_TENANTS(after=after.encode(), limit=arrays.int8(TENANTS_PER_PAGE))
+            return [tenant for (tenant,) in await read_rows(connection, find)]
 
-        while not stop.is_set() and (page := await self._database.transact(next_page, tenant=None)):
+        while not stop.is_set() and (page := await self._database.exchange(next_page, tenant=None)):
             due += await self._search([tenant for tenant in page if tenant not in self._slow_tenants])
             if len(page) < TENANTS_PER_PAGE:
                 break
@@ -249,9 +251,7 @@ class Relay:
         if not tenants:
             return []
         with suppress(SearchTooLong):
-            return await self._database.transact(
-                lambda connection: tenants_with_intents(connection, tenants), tenant=None
-            )
+            return await self._database.exchange(partial(tenants_with_intents, tenants=tenants), tenant=None)
         if len(tenants) == 1:
             self._slow_tenants.update(tenants)
             return []
@@ -401,9 +401,10 @@ def _summarise(refused: Sequence[RefusedIntent]) -> dict[str, object]:
     return {"intents": len(refused), "delivery": str(first.delivery), "code": first.code.value, "why": first.detail}
 
 
-ACTIVE_TENANTS: LiteralString = """
-SELECT tenant FROM tenants WHERE tenant > %s AND tenant NOT IN (SELECT tenant FROM fences) ORDER BY tenant LIMIT %s
-"""
+_ACTIVE_TENANTS = Statement("""
+SELECT tenant FROM tenants WHERE tenant > %(after)s::text AND tenant NOT IN (SELECT tenant FROM fences)
+ORDER BY tenant LIMIT %(limit)s::bigint
+""")
 
 # Each step jumps to the next project, so the size of a project's backlog does not matter.
 PROJECTS_WITH_NEW_INTENTS: LiteralString = """
@@ -434,6 +435,8 @@ CROSS JOIN LATERAL (
     LIMIT 1
 ) AS due
 """.replace("{projects}", PROJECTS_WITH_NEW_INTENTS.format(tenant="t.tenant"))
+_TENANTS_WITH_INTENTS = Statement(TENANTS_WITH_INTENTS)
+_SET_TIMEOUT = Statement("SELECT set_config('statement_timeout', %(timeout)s::text, true)")
 
 
 class SearchTooLong(Exception):
@@ -442,11 +445,10 @@ class SearchTooLong(Exception):
 
 async def tenants_with_intents(connection: Connection, tenants: Sequence[str]) -> list[str]:
     """Return the `tenants` that have due intents. Raises SearchTooLong."""
-    timeout = f"{SEARCH_TIMEOUT_S * 1000:.0f}ms"
+    set_timeout = _SET_TIMEOUT(timeout=b"%dms" % (SEARCH_TIMEOUT_S * 1000))
+    search = _TENANTS_WITH_INTENTS(tenants=arrays.texts(tenants))
     try:
-        await connection.execute(f"SELECT set_config('statement_timeout', %s, true), {SET_PLANS}", [timeout])
-        cursor = await connection.execute(TENANTS_WITH_INTENTS, {"tenants": arrays.texts(tenants)})
-        return [tenant for (tenant,) in await cursor.fetchall()]
+        return [tenant for (tenant,) in await read_rows(connection, set_timeout, search)]
     except QueryCanceled:
         raise SearchTooLong from None
 
@@ -585,13 +587,15 @@ async def wake_intents(connection: Connection, tenant: str, names: Collection[tu
     await connection.execute(WAKE_INTENTS, parameters)
 
 
-BLOCKED_TENANTS: LiteralString = """
+_BLOCKED_TENANTS = Statement(
+    """
 SELECT t.tenant FROM tenants t
 CROSS JOIN LATERAL (
     SELECT FROM intents WHERE tenant = t.tenant AND {is_blocking} ORDER BY project, destination LIMIT 1
 ) AS i
 WHERE t.tenant NOT IN (SELECT tenant FROM fences)
 """.replace("{is_blocking}", IS_BLOCKING)
+)
 
 # The query probes the index once per destination, however many intents wait.
 BLOCKED_DESTINATIONS: LiteralString = """

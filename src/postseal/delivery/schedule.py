@@ -15,8 +15,10 @@ from typing import LiteralString, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from postseal.database import arrays
+from postseal.database.exchange import Statement
 from postseal.database.pool import Connection, Database
-from postseal.database.transaction import execute_indexed
+from postseal.database.transaction import read_rows
 from postseal.delivery.queue import HEAD
 from postseal.rules.flow import Flow
 
@@ -108,7 +110,7 @@ SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
        h.failing_since IS NOT NULL,
        greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0),
        (greatest(date_part('epoch', h.last_success_at), 0) * 1e6)::bigint
-FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s
+FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s::bigint) AS s
 LEFT JOIN LATERAL (
     SELECT h.paused_until, h.resumes, h.failing_since, h.last_success_at FROM destination_health h
     WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
@@ -124,8 +126,9 @@ LEFT JOIN LATERAL (
       AND h.paused_until > statement_timestamp() IS NOT TRUE
 ) AS due ON true
 """.replace("{due_pushes}", DUE_PUSHES).replace(
-    "{streams}", PUSH_STREAMS.format(after="AND (q.tenant, q.stream) > (%(tenant)s, %(stream)s)")
+    "{streams}", PUSH_STREAMS.format(after="AND (q.tenant, q.stream) > (%(tenant)s::text, %(stream)s::bigint)")
 )
+_FIND_DUE = Statement(FIND_DUE)
 
 
 async def find_due(connection: Connection, *, after: Position, limit: int) -> list[Due]:
@@ -133,8 +136,8 @@ async def find_due(connection: Connection, *, after: Position, limit: int) -> li
 
     Includes destinations with nothing due, such as disabled or paused ones, so a short page marks the end.
     """
-    cursor = await execute_indexed(connection, FIND_DUE, {"tenant": after[0], "stream": after[1], "limit": limit})
-    return [Due(*row) for row in await cursor.fetchall()]
+    find = _FIND_DUE(tenant=after[0].encode(), stream=arrays.int8(after[1]), limit=arrays.int8(limit))
+    return [Due(*row) for row in await read_rows(connection, find)]
 
 
 HasRoom = Callable[[Due], bool]
@@ -260,7 +263,7 @@ class RoundRobin:
                 self._position = (page[-1].tenant, page[-1].stream)
 
     async def _read_page(self, after: Position) -> list[Due]:
-        return await self._database.transact(partial(find_due, after=after, limit=STREAMS_PER_PAGE), tenant=None)
+        return await self._database.exchange(partial(find_due, after=after, limit=STREAMS_PER_PAGE), tenant=None)
 
 
 def _pop_ready(streams: OrderedDict[int, Due], candidates: Iterable[int], has_room: HasRoom) -> list[Due]:

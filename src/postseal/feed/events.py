@@ -16,7 +16,7 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 from postseal.database import arrays, clock
 from postseal.database.exchange import Call, Statement
 from postseal.database.pool import Connection, Database
-from postseal.database.transaction import first_round_trip, in_one_exchange
+from postseal.database.transaction import read_rows
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.registry.authentication import BYTES_PER_PERMIT
 from postseal.registry.feed import FeedKey
@@ -331,8 +331,7 @@ class FeedReader:
     async def _fetch(self, call: Call) -> list[tuple[Any, ...]]:
         async def read_feed(connection: Connection) -> list[tuple[Any, ...]]:
             self._on_query()
-            async with first_round_trip(connection):  # A read can be repeated on another connection.
-                return (await in_one_exchange(connection, [call], self._feed.tenant))[0].rows
+            return await read_rows(connection, call, tenant=self._feed.tenant)
 
         return await self._database.exchange(read_feed, tenant=self._feed.tenant)
 

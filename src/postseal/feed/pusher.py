@@ -20,8 +20,10 @@ import structlog
 from msgspec import Struct, structs
 
 from postseal import tracing
+from postseal.database import arrays
+from postseal.database.exchange import Statement
 from postseal.database.pool import Connection, Database
-from postseal.database.transaction import execute_indexed
+from postseal.database.transaction import read_rows
 from postseal.delivery.destination_secrets import Targets
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.reports import Reports
@@ -140,7 +142,7 @@ class Pusher:
             began_s = time.monotonic()
             with logging_errors("webhooks_not_read"):
                 find = partial(find_due, extra=len(self._skip_until_s))  # Skipped webhooks must not hide others.
-                due = self._skip_after_fault(await self._database.transact(find, tenant=None))
+                due = self._skip_after_fault(await self._database.exchange(find, tenant=None))
                 for webhook in choose(due, self._running.values(), self._waiting, self._limit):
                     task = asyncio.create_task(self._drain(webhook, stop))
                     self._running[task] = webhook
@@ -182,7 +184,7 @@ class Pusher:
 
     async def once(self) -> int:
         """Push one batch for each webhook that `choose` selects, and return their number. Raises Unavailable."""
-        due = await self._database.transact(find_due, tenant=None)
+        due = await self._database.exchange(find_due, tenant=None)
         try:
             return sum(await asyncio.gather(*map(self._push, choose(due, [], limit=self._limit))))
         finally:
@@ -369,9 +371,10 @@ FROM (
                     WHEN w.slowness > 0 THEN 'hanging' ELSE 'failing' END
     ) AS d (is_due, state)
 ) AS ranked
-WHERE is_due AND ordinal <= %(per_tenant)s AND tenant NOT IN (SELECT tenant FROM fences)
+WHERE is_due AND ordinal <= %(per_tenant)s::bigint AND tenant NOT IN (SELECT tenant FROM fences)
 ORDER BY ordinal, tenant_claimed_at, claimed_at
 """.replace("{is_due}", IS_DUE)
+_FIND_DUE = Statement(FIND_DUE)
 
 
 async def find_due(connection: Connection, extra: int = 0) -> list[DueWebhook]:
@@ -379,8 +382,8 @@ async def find_due(connection: Connection, extra: int = 0) -> list[DueWebhook]:
 
     Tenants alternate, and the longest wait comes first.
     """
-    cursor = await execute_indexed(connection, FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES + extra})
-    return [DueWebhook(*row) for row in await cursor.fetchall()]
+    find = _FIND_DUE(per_tenant=arrays.int8(MAX_TENANT_PUSHES + extra))
+    return [DueWebhook(*row) for row in await read_rows(connection, find)]
 
 
 # `batch` and `batch_end` stay until a request is accepted or an operator seeks. A retry therefore has no newer items,

@@ -303,7 +303,7 @@ async def test_another_pusher_repeats_the_batch_of_a_killed_process(project: Pro
 async def test_a_pusher_that_lost_its_lease_changes_nothing(project: Project):
     await project.create(Receiver(url="http://127.0.0.1:1/"))
     transact = partial(project.service.delivery.transact, tenant=None)
-    [due] = await transact(pusher.find_due)
+    [due] = await project.service.delivery.exchange(pusher.find_due, tenant=None)
     lost = await transact(partial(pusher.claim, webhook=due, lease_s=0, token=uuid4()))
     assert lost
     assert await transact(partial(pusher.claim, webhook=due, lease_s=600, token=uuid4()))
@@ -442,7 +442,7 @@ async def test_a_release_waits_for_a_claim_that_is_still_committing(project: Pro
     """While the claim waited for a synchronous standby, the release missed it. The webhook stalled for a minute."""
     await project.create(Receiver(url="http://127.0.0.1:1/"))
     database, token = project.pusher._database, uuid4()
-    [webhook] = await database.transact(pusher.find_due, tenant=None)
+    [webhook] = await database.exchange(pusher.find_due, tenant=None)
     release = partial(pusher.release, webhook=webhook, token=token if is_own else uuid4())
     with as_owner(project.access) as claiming, as_owner(project.access) as owner:
         with claiming.transaction():
@@ -453,7 +453,7 @@ async def test_a_release_waits_for_a_claim_that_is_still_committing(project: Pro
                 lambda: releasing.done() or owner.execute(blocked, [claiming.info.backend_pid]).rowcount > 0
             )
         await releasing
-    assert await database.transact(pusher.find_due, tenant=None) == [webhook] * is_own
+    assert await database.exchange(pusher.find_due, tenant=None) == [webhook] * is_own
 
 
 async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatch: pytest.MonkeyPatch):
@@ -501,12 +501,12 @@ async def test_a_request_in_flight_does_not_undo_send_now(project: Project):
     with as_owner(project.access) as owner:
         owner.execute("UPDATE webhooks SET failures = 20")
     transact = partial(project.service.delivery.transact, tenant="acme")
-    [due] = await transact(pusher.find_due)
+    [due] = await project.service.delivery.exchange(pusher.find_due, tenant=None)
     lease = await transact(lambda connection: pusher.claim(connection, due, 60, uuid4()))
     assert lease
     await project.run(webhooks.send_webhook_now)
     await transact(lambda connection: pusher.settle(connection, lease, AttemptResult(Code.SEND_TIMEOUT), 3, 3))
-    assert await transact(pusher.find_due)
+    assert await project.service.delivery.exchange(pusher.find_due, tenant=None)
 
 
 @pytest.mark.parametrize("has_webhook", [True, False])

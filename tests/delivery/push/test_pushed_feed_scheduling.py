@@ -114,7 +114,7 @@ async def test_a_slow_webhook_that_succeeds_does_not_wait_behind_those_that_hang
         owner.execute("UPDATE webhooks SET slowness = 5, failing_since = now()")
         recover = "UPDATE webhooks SET failing_since = NULL, claimed_at = now() WHERE subscription = 'hook-0'"
         [(healthy,)] = owner.execute(recover + " RETURNING stream")
-    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    due = await project.service.delivery.exchange(pusher.find_due, tenant=None)
     hanging = choose([each for each in due if each.stream != healthy], [], limit=16)
     assert [each.stream for each in choose(due, hanging, limit=16)] == [healthy]
 
@@ -131,12 +131,12 @@ async def test_tenants_alternate_within_each_state(project: Project):
         owner.execute("UPDATE webhooks SET slowness = 1 WHERE subscription = 'billing'")
         owner.execute("UPDATE webhooks SET claimed_at = now() WHERE tenant = 'beta'")
         owner.execute("UPDATE webhooks SET claimed_at = now() WHERE subscription = 'busy'")
-    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    due = await project.service.delivery.exchange(pusher.find_due, tenant=None)
     assert [each.tenant for each in due if each.state == "slow"] == ["acme", "beta"]
     with as_owner(project.access) as owner:
         owner.execute("UPDATE webhooks SET slowness = 0, claimed_at = '-infinity' WHERE tenant = 'acme'")
         owner.execute("UPDATE webhooks SET slowness = 0")
-    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    due = await project.service.delivery.exchange(pusher.find_due, tenant=None)
     assert [each.tenant for each in due] == ["acme", "beta", "acme"]
 
 
@@ -159,11 +159,11 @@ async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_ten
         await project.drain()
         for sequence in range(5, 9):  # One quick request is not enough: the receiver may hang on every other one.
             await project.send(sequence)
-            due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+            due = await project.service.delivery.exchange(pusher.find_due, tenant=None)
             assert {each.state for each in due} == {"healthy", "slow"}
             await project.drain()
         await project.send(9)
-    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    due = await project.service.delivery.exchange(pusher.find_due, tenant=None)
     assert {each.state for each in due} == {"healthy"}  # The webhooks are quick again.
 
 
@@ -254,7 +254,7 @@ async def test_webhooks_left_to_other_processes_do_not_hide_the_rest(project: Pr
     async with receiving(NO_CONTENT) as receiver:
         for name in ("first", "second"):
             await webhooks.create_webhook(operator, webhooks.create_webhook.request_type("apollo", name, receiver.url))
-        [due] = await project.pusher._database.transact(pusher.find_due, tenant=None)
+        [due] = await project.pusher._database.exchange(pusher.find_due, tenant=None)
         project.pusher._note_fault(due.stream, is_local=True)
         running = asyncio.create_task(project.pusher.run(stop))
         try:

@@ -62,7 +62,7 @@ async def test_claim_does_not_pass_a_locked_leased_or_delayed_head(access: Acces
     assert await claim() == [1]
     sql(access, "UPDATE queue SET stage = 'retry', token = NULL WHERE sequence = 1")
     assert await claim() == []
-    [due] = await database.transact(lambda connection: find_due(connection, after=START, limit=10), tenant=None)
+    [due] = await database.exchange(lambda connection: find_due(connection, after=START, limit=10), tenant=None)
     assert not due.fresh_due
     assert not due.retries_due
 
