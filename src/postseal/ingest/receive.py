@@ -195,14 +195,15 @@ class Inbox:
         except Refused as refused:
             return _undecodable(caller, body, refused)
         if len(envelope.payload) <= SMALL_PAYLOAD_BYTES:
-            return await self._check_payload(caller, envelope, unknown_kinds, operator.call)
+            return await self._check_payload(caller, envelope, unknown_kinds, is_large=False)
         async with self._large_payloads.permit(caller.tenant):
-            return await self._check_payload(caller, envelope, unknown_kinds, partial(self._run_charged, caller))
+            return await self._check_payload(caller, envelope, unknown_kinds, is_large=True)
 
     async def _check_payload(
-        self, caller: VerifiedIdentity, envelope: Envelope, unknown_kinds: set[str], run: Callable[..., Any]
+        self, caller: VerifiedIdentity, envelope: Envelope, unknown_kinds: set[str], *, is_large: bool
     ) -> Entry:
-        """Check the route, key, signature and payload. `run` calls a check, and charges a large payload's CPU time."""
+        """Check the route, key, signature and payload. The caller pays for the CPU time of a large payload."""
+        run: Callable[..., Any] = partial(self._run_charged, caller) if is_large else operator.call
         project = None
         try:
             parsed: ParsedPayload = run(parse_payload, envelope.payload)
