@@ -24,6 +24,7 @@ from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, Database
 from postseal.delivery import broadcasts
 from postseal.errors import Reason, Unavailable
+from postseal.http.routing import ApiRequest
 from postseal.limits import Rate, RateLimiter
 from postseal.registry import authentication
 from postseal.registry.kind_schemas import infer_schema
@@ -248,6 +249,21 @@ def test_a_queued_read_is_refused_once_its_caller_is_deep_in_debt(
 
     monkeypatch.setattr(Database, "exchange", exchange_after_other_reads)
     assert publisher.read(f"/v1/projects/apollo/{path}", credential=credential).status == status
+
+
+def test_a_woken_long_poll_in_debt_keeps_the_progress_of_its_scan(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    project = Project.create(site)
+    project.send(project.a, 1, 2)
+
+    async def wake_in_debt(*_: object) -> bool:
+        monkeypatch.setattr(RateLimiter, "_refill", Mock(side_effect=buckets))
+        return True
+
+    # The permits for the second read are granted. The debt arises while that read waits for a connection.
+    buckets = itertools.chain([Mock(tokens=50)], itertools.repeat(Mock(tokens=-50)))
+    monkeypatch.setattr(ApiRequest, "wait_for_more", wake_in_debt)
+    answer = project.get("events?device=b&wait=30")
+    assert (answer.status, answer.document["items"], answer.document["next"]) == (200, [], 2)
 
 
 def test_a_subscription_read_is_not_refused_for_its_own_cost(site: Site) -> None:
