@@ -449,6 +449,8 @@ def test_several_subscriptions_and_devices_go_at_once(remote: Cli, tenant: str, 
     ("words", "name"),
     [
         *((f"{each} {{}}", "acme.x") for each in ("kind remove", "fleet-code revoke", "device withdraw")),
+        ("hold release {} --reason settled", "case"),
+        *((f"key {verb} {{}}", "-" + "A" * 41) for verb in ("retire", "revoke")),
         *(
             (f"{each} {{}} apollo", "00000000-0000-7000-8000-00000000000")
             for each in ("command cancel", "delivery cancel", "dead-letter dismiss")
@@ -458,6 +460,12 @@ def test_several_subscriptions_and_devices_go_at_once(remote: Cli, tenant: str, 
 def test_commands_that_end_something_try_each_name(remote: Cli, tenant: str, words: str, name: str) -> None:
     ran = remote(*words.format(tenant).split(), f"{name}0", f"{name}4")
     assert (ran.code, [line.split(": ")[1] for line in ran.err.splitlines()]) == (1, [f"{name}0", f"{name}4"])
+
+
+def test_a_mistyped_option_after_a_key_id_revokes_nothing(local: Cli, tenant: str) -> None:
+    [key] = local("key", "list", tenant, "--json").document["items"]
+    assert "keyid" in local("key", "revoke", tenant, key["keyid"], "--dry-run").why
+    assert "revoked" not in local("key", "list", tenant).text
 
 
 def test_enrolment_before_the_first_signing_key_audits_no_refusal(

@@ -142,7 +142,7 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         if either_url is not None:
             service_url, given["url"] = _assign_url(usage, given, service_url, either_url)
         calls = [given | {name: value} for value in given[name]] if (name := usage.repeated) else [given]
-        requests = [_request(usage, each) for each in calls]
+        requests = [_request(usage, each) for each in calls]  # Validate all first: a name may be a mistyped option.
         is_refused, is_local = False, service_url is None
         with _runner(session, operation, given.get("tenant"), service_url, credential_file) as run:
             for done, (each, request) in enumerate(zip(calls, requests, strict=True)):

@@ -381,7 +381,7 @@ async def bump_keyset(operator: Operator) -> None:
     "/v1/admin/keys/{keyid}/retire",
     errors=[Reason.CONFLICT],
     checks_projects=True,
-    command="key retire TENANT KEYID",
+    command="key retire TENANT KEYID...",
     show="key {keyid} is verify-only",
 )
 async def retire_key(operator: Operator, request: KeyName) -> None:
@@ -397,7 +397,7 @@ async def retire_key(operator: Operator, request: KeyName) -> None:
     "/v1/admin/keys/{keyid}/revoke",
     errors=[Reason.CONFLICT],
     checks_projects=True,
-    command="key revoke TENANT KEYID",
+    command="key revoke TENANT KEYID...",
     show="key {keyid} is revoked",
 )
 async def revoke_key(operator: Operator, request: KeyName) -> None:
