@@ -707,3 +707,16 @@ def test_the_status_that_starts_a_postponed_repair_shows_only_its_result(home: P
     page = content.index(b'"sequence":20}') // 4_096 * 4_096
     file.write_bytes(content[:page] + bytes(4_096) + content[page + 4_096 :])
     assert [each.code for each in Device.inspect(home).conditions] == ["database_repaired"]
+
+
+@pytest.mark.parametrize("step_s", [-86_400, 86_400])
+def test_a_step_of_the_clock_does_not_end_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step_s: int):
+    """Regression: the log said that a failing command "works again"."""
+    conditions, read_time, read_clock = Conditions(tmp_path), time.time, time.clock_gettime
+    conditions.report("commands of apollo", "handler_failed", "the handler failed")
+    monkeypatch.setattr(time, "time", lambda: read_time() + step_s)
+    conditions.expire("commands of apollo", 600)
+    assert conditions.current()
+    monkeypatch.setattr(time, "clock_gettime", lambda clock: read_clock(clock) + 700)
+    conditions.expire("commands of apollo", 600)
+    assert not conditions.current()

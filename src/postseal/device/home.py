@@ -529,6 +529,7 @@ class Conditions:
         self._folder = folder
         self.logged: dict[str, Condition] = {}  # This process's own conditions, which a full disk cannot shorten.
         self._logged_s: dict[str, dict[str, float]] = {}  # When each recent line was logged, by subject.
+        self._booted_at_s: dict[str, float] = {}  # The time of the boot by the wall clock at each subject's last write.
         self.is_closed = False  # Whether the Device was closed.
 
     def report(
@@ -556,6 +557,7 @@ class Conditions:
 
     def _write(self, condition: Condition) -> None:
         file, code = self._file(condition.subject), condition.code
+        self._booted_at_s[condition.subject] = time.time() - system.uptime_s()
         temporary = file.with_name(f".{file.name}.{condition.pid_namespace}.{condition.pid}")
         try:
             with os.fdopen(open_private(temporary, os.O_TRUNC), "wb") as opened:
@@ -609,6 +611,7 @@ class Conditions:
                 if other.code in {ended.code, "report_failed"} - {*KEY_CODES}:
                     self.clear(other.subject)
         self._logged_s.pop(subject, None)
+        self._booted_at_s.pop(subject, None)
         was_reported = self.logged.pop(subject, None) is not None  # A read-only disk has stored no file.
         with suppress(OSError):
             self._file(subject).unlink()
@@ -619,9 +622,14 @@ class Conditions:
             condition_log.info("%s", recovery or f"{subject} works again", extra={"subject": subject})
 
     def read_age_s(self, subject: str) -> float:
-        """Return the seconds since the subject's condition last changed, or 0 if unknown."""
+        """Return the seconds since the subject's condition last changed, or 0 if unknown.
+
+        A step of the wall clock does not age a condition that this process has written.
+        """
         with suppress(OSError):
-            return abs(time.time() - self._file(subject).stat().st_mtime)
+            changed_s = self._file(subject).stat().st_mtime
+            unstepped_now_s = self._booted_at_s.get(subject, math.inf) + system.uptime_s()
+            return min(abs(time.time() - changed_s), abs(unstepped_now_s - changed_s))
         return 0.0
 
     def expire(self, subject: str, age_s: float) -> None:
