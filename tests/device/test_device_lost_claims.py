@@ -691,6 +691,26 @@ def test_time_in_which_the_device_is_suspended_during_a_claim_counts(
         assert device.receive(print) == receive.ReceiveReport(handled=expected, deferred=1 - expected)
 
 
+def test_a_suspension_during_the_first_request_hides_no_later_one(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the late first response set the offset of `Date` too low, so an expired command ran."""
+    read_clock, parse_date, frozen_s = time.clock_gettime, responses._date_ms, 0
+
+    def suspend(request: bytes) -> bytes:
+        nonlocal frozen_s
+        response, earlier_s = forward(plane.url, request), frozen_s
+        monkeypatch.setattr(responses, "_date_ms", lambda text: (parse_date(text) or 0) + earlier_s * 1_000)
+        frozen_s += 30 if b"/v1/keyset" in request or b'"envelope"' in response else 0
+        return response
+
+    plane.deliver("sensor", expires_in_s=25)
+    monkeypatch.setattr(time, "clock_gettime", lambda clock: read_clock(clock) + frozen_s)
+    with listening(between(plane.url, suspend)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print).handled == 0
+
+
 def test_a_signing_key_that_is_revoked_during_a_slow_download_is_not_trusted(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

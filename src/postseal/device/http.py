@@ -211,7 +211,9 @@ class Session:
             self._wait_failed_s = deadline_s
         return time.monotonic() < deadline_s
 
-    def estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
+    def estimate_sent_s(
+        self, date_ms: int | None, requested_s: float, received_s: float, *, was_suspended: bool
+    ) -> float:
         """Return when a response was sent. A suspended process reads it much later.
 
         Earlier responses give the offset of `Date` from the local clock. A long poll cannot show that this offset is
@@ -220,6 +222,8 @@ class Session:
         """
         if date_ms is None:
             return received_s
+        if was_suspended and self._date_offset_s == -math.inf:  # This response would set the offset too low.
+            return requested_s
         latest_s = date_ms / 1_000 + 1  # `Date` has whole seconds.
         offsets_s = (self._last_offset_s, date_ms / 1_000 - received_s)
         if latest_s - self._date_offset_s < requested_s:  # The offset is too high, or this `Date` is behind.
@@ -534,7 +538,7 @@ class HttpClient:
         self._record_wait(steps, received_s - requested_s, usual_s, is_long_poll=wait_s > 0)
         if is_success and len(body or b"") <= SMALL_REQUEST_BYTES and self._was_undisturbed(requested_s):
             self.session.on_latency(requested_s, received_s, wait_s)
-        return self._on_response(method, parsed, self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s))
+        return self._on_response(method, parsed, requested_s, received_s)
 
     def _on_part(self, received_bytes: int) -> None:
         if received_bytes > LARGE_BODY_BYTES:
@@ -553,11 +557,13 @@ class HttpClient:
         if not is_long_poll:
             self.latency_s = waited_s
 
-    def _on_response(self, method: str, response: Response, sent_s: float) -> Response:
+    def _on_response(self, method: str, response: Response, requested_s: float, received_s: float) -> Response:
         self._is_throttled, self._answered_s = False, time.monotonic()
         self.session.refusals.clear()
         is_expected = (method, response.reason) == ("GET", Reason.METHOD_NOT_ALLOWED)  # `probe` GETs a POST route.
         self.failover.on_response("" if is_expected else response.reason)
+        was_suspended = self.connection.was_suspended
+        sent_s = self.session.estimate_sent_s(response.now_ms, requested_s, received_s, was_suspended=was_suspended)
         return replace(response, sent_s=sent_s, on_foreign=self.leave_address)
 
     def leave_address(self, error: RequestLost) -> None:
