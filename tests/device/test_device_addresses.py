@@ -22,6 +22,7 @@ from postseal.consumer import Commands, Feed, Refused, Unavailable
 from postseal.consumer.transport import Transport
 from postseal.device import Device, Unreachable, failover, http
 from postseal.device.claims import Claims, Download
+from postseal.device.connection import CONNECT_TIMEOUT_S, _is_ready
 from postseal.device.http import HttpClient, Session
 from postseal.errors import RequestLost
 from until import WAIT_LIMIT_S, until
@@ -198,6 +199,46 @@ def test_an_address_whose_handshake_fails_is_skipped(
     ):
         threading.Thread(target=hang_up, args=[balancer], daemon=True).start()
         assert client.get("/").read(dict[str, int]) == {}
+
+
+def test_a_slow_handshake_continues_if_no_other_address_accepts(
+    two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: an IPv6 address without a route cut the wait short, so a short job never connected."""
+    is_late = threading.Event()
+
+    def time_out(sock: socket.socket, timeout_s: float | None, *event: int) -> bool:
+        if timeout_s != CONNECT_TIMEOUT_S:
+            return _is_ready(sock, timeout_s, *event)
+        is_late.set()
+        return False
+
+    def respond_late(plain: socket.socket) -> None:
+        is_late.wait(WAIT_LIMIT_S)
+        with two_addresses.wrap_socket(plain, server_side=True) as secured:
+            responding(answer("200 OK", b"{}"))(secured)
+
+    monkeypatch.setattr("postseal.device.connection._is_ready", time_out)
+    with (
+        listening(respond_late, at=("127.0.0.2", 0)) as port,
+        closing(HttpClient(Session(f"https://two.example:{port}"))) as client,
+    ):
+        assert client.get("/").read(dict[str, int]) == {}
+
+
+@pytest.mark.parametrize(("is_listening", "cause"), [(False, "refused"), (True, "reset|EOF|Broken pipe")])
+def test_an_address_without_a_route_hides_no_error(monkeypatch: pytest.MonkeyPatch, cause: str, *, is_listening: bool):
+    def resolve(host: str, port: int, *_: object, **__: object) -> list[Any]:
+        # TCP has no route to a multicast address.
+        addresses = ["127.0.0.1" if is_listening else "127.0.0.2", "224.0.0.1"] if host == "localhost" else [host]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (each, port)) for each in addresses]
+
+    monkeypatch.setenv("no_proxy", "*")
+    with listening(socket.socket.close) as port, closing(HttpClient(Session(f"https://localhost:{port}"))) as client:
+        monkeypatch.setattr(socket, "getaddrinfo", resolve)
+        for _ in range(3):  # The addresses race, and then each is first once.
+            with pytest.raises(Unreachable, match=cause):
+                client.get("/")
 
 
 def test_a_wrong_certificate_is_reported_although_the_next_address_refuses(
@@ -574,6 +615,15 @@ def test_an_idle_connection_to_a_broken_address_is_not_used():
             busy.get("/")
         busy.get("/")
         assert idle.post(http.CLAIM_PATH, {}).read(dict[str, int]) == {}
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_single_receive_passes_servers_with_other_json_documents(plane: Plane, device: Device):
+    maintenance, port = recording([], answer("200 OK", b'{"status": "maintenance"}')), port_of(plane)
+    plane.deliver("sensor")
+    with listening(maintenance, at=("127.0.0.2", port)), listening(maintenance, at=("127.0.0.3", port)):
+        set_url(device, f"http://three.example:{port}")
+        assert device.receive(lambda _: None).handled == 1
 
 
 @pytest.mark.usefixtures("two_addresses")

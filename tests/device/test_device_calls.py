@@ -26,7 +26,7 @@ from certificates import make_authority
 from postseal.consumer.transport import _Client
 from postseal.delivery.push.http import classify_response
 from postseal.device import Device, NotEnrolled, Unreachable, http, system
-from postseal.device.connection import Connection, Offline, _proxy_for, network_error
+from postseal.device.connection import Connection, _proxy_for, network_error
 from postseal.device.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
 from until import WAIT_LIMIT_S, until
@@ -332,7 +332,7 @@ def test_the_handshakes_of_a_device_take_turns(two_addresses: ssl.SSLContext, ou
             assert isinstance(calls[0].exception(WAIT_LIMIT_S), Unreachable)
         may_answer.set()
         errors = {type(call.exception(WAIT_LIMIT_S)) for call in calls[1:3]}
-        assert (errors, len(accepted)) == (({Offline}, 1) if outcome == "fails" else ({type(None)}, 3))
+        assert (errors, len(accepted)) == (({Unreachable}, 1) if outcome == "fails" else ({type(None)}, 3))
 
 
 @pytest.mark.parametrize("is_trusted", [True, False])
@@ -654,7 +654,7 @@ def test_previous_credential_is_tried_once(device: Device):
 
 
 def test_https_to_a_plain_http_port_names_the_remedy(plane: Plane, tmp_path: Path):
-    with pytest.raises(Unreachable, match=r"TLS handshake failed.*plain HTTP.*http://"):
+    with pytest.raises(Unreachable, match=r"TLS handshake failed.*login page.*plain HTTP.*http://"):
         plane.enrol(tmp_path / "home", "sensor", url=plane.url.replace("http:", "https:"))
 
 

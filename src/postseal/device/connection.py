@@ -42,8 +42,12 @@ SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the pro
 MAX_INTERIM_RESPONSES: Final = 100
 CLIENT_CERTIFICATE_ALERTS: Final = ("TLSV13_ALERT_CERTIFICATE_REQUIRED", "SSLV3_ALERT_BAD_CERTIFICATE")
 TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other subclasses report a broken connection.
+BROKEN_HANDSHAKES: Final = (ssl.SSLError, ConnectionResetError, BrokenPipeError)
 NOT_TLS_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
 NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+NO_ROUTE: Final = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+
+_Targets = dict[str, tuple[socket.AddressFamily, Any]]  # The family and the socket address of each IP address.
 
 
 class TimedOut(RequestLost):
@@ -331,10 +335,14 @@ class Connection:
             order = list(self.addresses)  # If the last one is used, all others have failed or lost the race.
             # The first connection races the addresses, because a short process may end before one address times out.
             # Later connections do not race, or a fast but faulty server could win every time.
-            raced = self._race(found) if is_first and len(found) > 1 and self.preferred not in found else None
-        last_tried, tls_error = self.addresses[-1], None  # The race's losers are tried after its winner.
+            raced = None
+            if is_first and len(found) > 1 and self.preferred not in found:
+                winner, raced = _race(found)
+                self.prefer(winner)
+        last_tried, errors = self.addresses[-1], list[OSError]()  # The race's losers are tried after its winner.
         while True:
-            is_last, self.skipped = self.addresses[0] == order[-1], order[: order.index(self.addresses[0])]
+            index = order.index(self.addresses[0])
+            self.skipped, later = order[:index], {each: found[each] for each in order[index + 1 :]}
             try:
                 with self._connecting():
                     sock = raced or socket.create_connection((self.addresses[0], port), CONNECT_TIMEOUT_S)
@@ -342,48 +350,14 @@ class Connection:
                 # `deadline` takes over. On Windows, its shutdown may not wake a thread that waits for a silent peer.
                 sock.settimeout(3 * HANDSHAKE_TIMEOUT_S if sys.platform == "win32" else None)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                return self._start_tls(sock, host, context, is_last=is_last) if context else sock
+                return self._start_tls(sock, host, context, later) if context else sock
             except OSError as error:
                 if system.is_interruption(error):
                     raise
-                # The error of another address must not hide a TLS error, which has better advice.
-                if type(error) in TLS_ERRORS:
-                    tls_error = tls_error or error
+                errors.append(error)
                 if self.addresses[0] == last_tried or self.aborted.is_set():
-                    raise tls_error or error from None
+                    raise _choose_error(errors) from None
             self.disconnect(has_failed=True)
-
-    def _race(self, targets: dict[str, tuple[socket.AddressFamily, Any]]) -> socket.socket:
-        """Return the first connection made, and move its address to the front. IPv6 and IPv4 take turns (RFC 8305)."""
-        families = [[each for each in targets if (":" in each) == is_ipv6] for is_ipv6 in (True, False)]
-        families.sort(key=lambda family: self.addresses[0] not in family)
-        untried = [each for pair in zip_longest(*families) for each in pair if each]
-        error, attempts = OSError(), dict[socket.socket, str]()
-        with _create_selector() as selector, ExitStack() as losers:
-            while untried or attempts:
-                if untried:
-                    family, target = targets[address := untried.pop(0)]
-                    try:
-                        sock = losers.enter_context(socket.socket(family))
-                        sock.settimeout(0)
-                        with suppress(BlockingIOError):
-                            sock.connect(target)
-                    except OSError as failure:
-                        error = failure
-                        continue
-                    attempts[sock] = address
-                    selector.register(sock, selectors.EVENT_WRITE, sock)
-                if not (ready := selector.select(NEXT_ADDRESS_S if untried else CONNECT_TIMEOUT_S)) and not untried:
-                    raise TimeoutError
-                for key, _ in ready:
-                    sock = key.data
-                    selector.unregister(sock)
-                    address = attempts.pop(sock)
-                    if not (number := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
-                        self.prefer(address)
-                        return socket.socket(sock.family, fileno=sock.detach())
-                    error = OSError(number, os.strerror(number))
-        raise error
 
     @contextmanager
     def _connecting(self) -> Generator[None]:
@@ -393,10 +367,8 @@ class Connection:
         finally:
             self.is_connecting = False
 
-    def _start_tls(
-        self, sock: socket.socket, host: str, context: ssl.SSLContext, *, is_last: bool = True
-    ) -> socket.socket:
-        """Complete the handshake. Unless the address is the last, the peer must respond within CONNECT_TIMEOUT_S."""
+    def _start_tls(self, sock: socket.socket, host: str, context: ssl.SSLContext, later: _Targets) -> socket.socket:
+        """Complete the handshake. Leave a peer that is silent for CONNECT_TIMEOUT_S if a `later` address accepts."""
         with self.deadline(HANDSHAKE_TIMEOUT_S):
             if type(context).__module__ != "ssl":
                 # The application has replaced the class. The one from truststore verifies the certificate inside
@@ -409,22 +381,31 @@ class Connection:
             sock = system.delay_forks(context.wrap_socket, sock, server_hostname=host, do_handshake_on_connect=False)
             self._socket = sock
             timeout_s = sock.gettimeout()
-            sock.settimeout(timeout_s if is_last else 0)
+            sock.settimeout(0 if later else timeout_s)
             try:
                 sock.do_handshake()
             except TimeoutError:
-                if is_last or not _is_ready(sock, CONNECT_TIMEOUT_S):
+                if not later or (not _is_ready(sock, CONNECT_TIMEOUT_S) and self._can_connect(later)):
                     raise
             sock.settimeout(timeout_s)
             sock.do_handshake()
         return sock
+
+    def _can_connect(self, targets: _Targets) -> bool:
+        try:
+            with self._connecting(), _race(targets)[1]:
+                return True
+        except OSError as error:
+            if system.is_interruption(error):
+                raise
+            return False
 
     def _start_tls_in_tunnel(
         self, proxy: SplitResult, target: str, host: str, context: ssl.SSLContext
     ) -> socket.socket:
         sock = self._open_tunnel(proxy, target)
         try:
-            return self._start_tls(sock, host, context)
+            return self._start_tls(sock, host, context, {})
         except OSError as error:
             if type(error) in TLS_ERRORS or _is_from_this_process(error):
                 raise
@@ -468,6 +449,47 @@ class Connection:
 
 
 _handshakes: Final = list[_Handshake]()  # Oldest first.
+
+
+def _race(targets: _Targets) -> tuple[str, socket.socket]:
+    """Return the first address that accepts, and its connection. IPv6 and IPv4 take turns (RFC 8305)."""
+    families = [[each for each in targets if (":" in each) == is_ipv6] for is_ipv6 in (True, False)]
+    families.sort(key=lambda family: next(iter(targets)) not in family)
+    untried = [each for pair in zip_longest(*families) for each in pair if each]
+    errors, attempts = list[OSError](), dict[socket.socket, str]()
+    with _create_selector() as selector, ExitStack() as losers:
+        while untried or attempts:
+            if untried:
+                family, target = targets[address := untried.pop(0)]
+                try:
+                    sock = losers.enter_context(socket.socket(family))
+                    sock.settimeout(0)
+                    with suppress(BlockingIOError):
+                        sock.connect(target)
+                except OSError as error:
+                    errors.append(error)
+                    continue
+                attempts[sock] = address
+                selector.register(sock, selectors.EVENT_WRITE, sock)
+            if not (ready := selector.select(NEXT_ADDRESS_S if untried else CONNECT_TIMEOUT_S)) and not untried:
+                raise TimeoutError
+            for key, _ in ready:
+                sock = key.data
+                selector.unregister(sock)
+                address = attempts.pop(sock)
+                if not (number := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
+                    return address, socket.socket(sock.family, fileno=sock.detach())
+                errors.append(OSError(number, os.strerror(number)))
+    raise _choose_error(errors)
+
+
+def _choose_error(errors: list[OSError]) -> OSError:
+    """Return the error of the address that got furthest. A missing IPv6 route must not hide the real fault."""
+
+    def rank(error: OSError) -> tuple[bool, bool, bool]:
+        return type(error) in TLS_ERRORS, isinstance(error, BROKEN_HANDSHAKES), error.errno not in NO_ROUTE
+
+    return max(errors, key=rank)
 
 
 def _create_selector() -> selectors.BaseSelector:
@@ -544,7 +566,10 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool, sch
         cause = f"the TLS handshake failed ({reason or error})"
         remedy = "look for a gateway or an inspecting proxy with outdated TLS, and ask its operator to update it"
         if not reason or reason in NOT_TLS_REASONS:  # Older Pythons report RECORD_LAYER_FAILURE without a reason.
-            remedy = "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
+            remedy = (
+                "check whether the network has a login page or a filter. Otherwise the port may serve plain HTTP:"
+                " use the URL of the service's TLS proxy, or http:// for localhost"
+            )
         elif "_ALERT_" in reason:
             remedy = (
                 "check the host name in the URL, and look for a firewall that blocks it. Ask an operator whether the"
@@ -552,8 +577,10 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool, sch
             )
     if is_connected:
         failure = RequestLost
-    else:  # A server that breaks off the handshake gets the full backoff.
-        failure = Unreachable if isinstance(error, ssl.SSLError | ConnectionResetError | BrokenPipeError) else Offline
+    elif isinstance(error, BROKEN_HANDSHAKES):  # A server that breaks off the handshake gets the full backoff.
+        failure = Unreachable
+    else:
+        failure = Offline
     if scheme == "https" and not is_connected and getproxies().keys() & {"http", "all"} and "https" not in getproxies():
         remedy += ". To use a proxy, set HTTPS_PROXY, because this client ignores HTTP_PROXY and ALL_PROXY"
     return failure(f"{host} cannot be reached: {cause}", advice=f"{RETRIES} {remedy}.")

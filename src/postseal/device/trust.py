@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from http import HTTPStatus
 from typing import Final
 
 import msgspec
@@ -12,10 +13,11 @@ import msgspec
 from postseal.device.claims import Delivery
 from postseal.device.commands import Command
 from postseal.device.events import ANY_KIND, decode_payload
+from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.home import Conditions
 from postseal.device.http import NEW_CODE, HttpClient
 from postseal.device.identity import Identity, read_identity
-from postseal.device.responses import Response, advise_on_request
+from postseal.device.responses import ForeignResponse, Response, advise_on_request
 from postseal.device.store import Store
 from postseal.device.system import uptime_s
 from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Reason, Refused, RequestLost, Unreachable
@@ -123,13 +125,17 @@ class TrustedKeys:
             return replace(stored, trusted=latest.trusted(), keyset_version=latest.version)
         return stored
 
-    def _fetch(self, identity: Identity, *, is_optional: bool) -> keyset.Keyset | None:
-        """If no trusted key has signed the set, ask the next address. A server may lack the old keys' files."""
+    def _fetch(self, identity: Identity, *, is_optional: bool, attempt: int = 1) -> keyset.Keyset | None:
+        """Ask the next address after another server's document, or if no trusted key has signed the set."""
         known = identity.tenant, identity.trusted, identity.keyset_version
         fetch = partial(fetch_keyset, self._http.get, *known, is_optional=is_optional)
         try:
             return fetch()
-        except keyset.KeysetUntrusted:
+        except ForeignResponse as error:
+            if error.status != HTTPStatus.OK or attempt >= min(len(self._http.connection.addresses), MAX_ADDRESSES):
+                raise
+            return self._fetch(identity, is_optional=is_optional, attempt=attempt + 1)
+        except keyset.KeysetUntrusted:  # This server may lack the old keys' files.
             self._http.failover.on_response(Reason.SIGNING_UNAVAILABLE)
             if self._http.failover.should_repeat:
                 with suppress(Unreachable, NotEnrolled):  # A broken address must not replace the diagnosis.
