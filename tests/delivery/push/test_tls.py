@@ -32,6 +32,7 @@ from certificates import Authority, make_authority
 from postseal import limits
 from postseal.delivery.push import connections
 from postseal.delivery.push.http import classify_error
+from postseal.delivery.push.tls import HandshakeThreads
 from postseal.errors import StartupError
 from postseal.limits import LoopShare, _steps
 from postseal.rules.delivery import AttemptResult, Code
@@ -301,6 +302,34 @@ async def test_early_response_that_waits_for_its_turn_outlasts_a_failed_write(au
         share._begin_slice()
         assert (await result).retry_after_s == 60
         await until_async(lambda: not sender.pool.open)
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
+@pytest.mark.parametrize(("status", "code"), [(429, Code.RATE_LIMITED), (200, Code.ANSWER_INVALID)])
+async def test_only_a_refusal_counts_if_the_receiver_closes_during_the_last_handshake_step(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, status: int, code: Code
+):
+    """Regression: in TLS 1.2, the close discarded the refusal, so a rate limit cost an attempt."""
+    run_step, tls = HandshakeThreads.run, authority.serving("DNS:a.example")
+    tls.maximum_version = ssl.TLSVersion.TLSv1_2
+
+    def respond_and_close() -> None:
+        with tls.wrap_socket(server.accept()[0], server_side=True) as secured:
+            secured.sendall(response(status))
+
+    async def end_after_the_close(*arguments: Any) -> Exception | None:
+        if (error := await run_step(*arguments)) is None:
+            await until_async(lambda: all(each.transport.is_closing() for each in sender.pool.open))
+            await asyncio.sleep(0)  # The transport reports the loss in the next pass.
+        return error
+
+    monkeypatch.setattr(HandshakeThreads, "run", end_after_the_close)
+    monkeypatch.setattr("postseal.delivery.push.tls.LONG_STEPS_S", math.inf)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=respond_and_close, daemon=True).start()
+        async with local_sender(ca_file=authority.file) as sender:
+            assert (await sender.send(to(f"https://a.example:{server.getsockname()[1]}/"))).code is code
+            assert not sender.pool.open
 
 
 @pytest.mark.parametrize("anyio_backend", LOOPS)

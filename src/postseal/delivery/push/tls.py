@@ -165,6 +165,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         self._allowance = MAX_HANDSHAKE_BYTES
         self._reads = self._record_cost = self._missing_bytes = 0
         self._is_established = self._is_aborted = False
+        self._after_handshake: ExitStack | None = None  # Set during the handshake.
         self._received_or_closed = asyncio.Event()
 
     @property
@@ -174,6 +175,13 @@ class Layer(asyncio.Protocol, asyncio.Transport):
 
     async def shake_hands(self, threads: HandshakeThreads, caller: Caller) -> None:
         """Complete the handshake, which verifies the peer. Raises OSError. After an exception, only `abort` is safe."""
+        try:
+            with ExitStack() as self._after_handshake:
+                await self._run_handshake(threads, caller)
+        finally:
+            self._after_handshake = None
+
+    async def _run_handshake(self, threads: HandshakeThreads, caller: Caller) -> None:
         threads.check_budgets(caller.tenant, self._origin)
         now = asyncio.get_running_loop().time
         until_s, steps_s = now() + MAX_WAIT_S, 0.0
@@ -208,8 +216,12 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         self._protocol.connection_made(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Close the connection, after any records that wait for their time slice."""
-        read_in_slice(self.tenant, self._transport, partial(self._close, exc))
+        """Close the connection, after any records that wait for their time slice or for the end of the handshake."""
+        if self._after_handshake:  # In TLS 1.2, a response can follow the peer's last handshake message directly.
+            self._after_handshake.callback(self._close, exc)
+            self._received_or_closed.set()
+        else:
+            read_in_slice(self.tenant, self._transport, partial(self._close, exc))
 
     def _close(self, exc: Exception | None) -> None:
         """Close the connection and tell the protocol once."""
