@@ -221,6 +221,7 @@ async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any]
     ("scheme", "failure", "first_code"),
     [
         ("https", response(503), None),
+        ("https", response(502, "Proxy-Status: egress; error=destination_ip_unroutable"), None),
         ("http", response(503, "X-Squid-Error: ERR_CONNECT_FAIL 111"), None),
         ("http", response(502, "Proxy-Status: egress; error=connection_refused"), None),
         # The receiver may have these requests, so the same attempt does not repeat them.
@@ -339,6 +340,8 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
         ("https", response(503, "X-Squid-Error: ERR_DNS_FAIL 0"), "cannot resolve"),
         ("https", response(502, "Proxy-Status: egress; error=proxy_internal_error"), "Check the proxy"),
         ("https", response(502, "Proxy-Status: egress; error=connection_refused"), ""),
+        ("https", response(502, "Proxy-Status: egress; error=destination_ip_unroutable"), "no route"),
+        ("http", response(503, "X-Squid-Error: ERR_CONNECT_FAIL 101"), "no route"),
         ("http", close_after(), "does not respond"),
         ("http", response(504, "Proxy-Status: egress; error=dns_timeout"), "cannot resolve"),
         ("http", response(500, "X-Squid-Error: ERR_SOCKET_FAILURE 24"), "Check the proxy"),
@@ -362,9 +365,27 @@ async def test_only_a_fault_of_the_proxy_is_our_fault(scheme: str, script: Scrip
     assert decision.verdict is Verdict.DEAD
 
 
+@pytest.mark.parametrize(("numbers", "is_ours"), [((101, 101), True), ((111, 101), False), ((101, 111), False)])
+async def test_a_missing_route_of_the_proxy_is_our_fault_only_if_no_address_has_one(
+    dns: dict[str, Any], numbers: tuple[int, int], is_ours: bool
+):
+    dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
+    async with receiving(*(response(503, f"X-Squid-Error: ERR_CONNECT_FAIL {each}") for each in numbers)) as proxy:
+        result = await push("https://a.example/", proxy=proxy.origin)
+    assert (result.code, result.ours, len(proxy.requests)) == (Code.CONNECT_FAILED, is_ours, 2)
+
+
+async def test_an_unknown_certificate_of_the_proxy_is_named(authority: Authority):
+    async with receiving(NO_CONTENT, tls=authority.serving("IP:127.0.0.1")) as proxy:
+        result = await push("http://a.example/", proxy=f"https://127.0.0.1:{proxy.port}")
+    assert result.ours
+    assert "proxy's certificate is not valid" in str(result.advice)
+
+
 @pytest.mark.parametrize("status", [403, 429, 503])
-async def test_retry_after_of_the_receivers_own_proxy_is_honoured(status: int):
-    async with receiving(response(status, "Retry-After: 120", "Proxy-Status: cdn; error=http_request_error")) as proxy:
+@pytest.mark.parametrize("wait", ["Retry-After: 120", 'RateLimit: "a";r=0;t=120'])
+async def test_a_wait_from_the_receivers_own_proxy_is_honoured(status: int, wait: str):
+    async with receiving(response(status, wait, "Proxy-Status: cdn; error=http_request_error")) as proxy:
         result = await push("http://a.example/", proxy=proxy.origin)
     assert (result.retry_after_s, result.ours) == (120, False)
 

@@ -78,6 +78,7 @@ _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egre
 # The errors of X-Squid-Error and of Proxy-Status (RFC 9209).
 _DNS_ERROR = re.compile("ERR_DNS_FAIL|dns_")
 _OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|connection_limit|.*_ip_prohibited")
+_ROUTE_ERROR = re.compile("ERR_CONNECT_FAIL (101|113)|destination_ip_unroutable")  # ENETUNREACH, EHOSTUNREACH
 _CONNECT_ERROR = re.compile("ERR_(CONNECT_FAIL|CANNOT_FORWARD)|connection_(refused|timeout)|destination_")
 _TRANSFER_ERROR = re.compile("ERR_(READ|WRITE|ZERO_SIZE)_|connection_(terminated|read|write)|http_response_timeout")
 _UNREACHABLE_STATUSES = {500, 502, 503, 504}  # Tinyproxy reports a refused connection with 500.
@@ -111,6 +112,10 @@ class ReceiverSilent(OSError):
 
 class ReceiverUnreachable(ReceiverSilent):
     """The proxy could not connect, so the receiver has not seen the request."""
+
+
+class ProxyHasNoRoute(ProxyFailed, ReceiverUnreachable):
+    """The proxy has no route to one address of the receiver."""
 
 
 class Response(NamedTuple):
@@ -549,6 +554,9 @@ class Pool:
                     await self._attach(connection, proxy, caller.within(limit), sock)
             except HandshakesBusy:
                 raise
+            except ssl.SSLCertVerificationError as error:
+                fix = "Check the host in egress_proxy, and that ca_file has the certificate's authority."
+                raise ProxyFailed(f"The proxy's certificate is not valid ({error.verify_message}). {fix}") from None
             except OSError:
                 raise ProxyFailed("Cannot connect to the proxy. Check the setting egress_proxy.") from None
             if origin.tls:
@@ -739,8 +747,6 @@ def check_proxy_response(response: Response, origin: Origin) -> None:
     error = headers.get("x-squid-error", marker[1] if marker else "")
     if not (is_connect or error or status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
         return
-    if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
-        return  # The receiver's own proxy may have sent this. Waiting is right in both cases.
     if fix := _FIX_BY_REFUSAL.get(status):
         if status == HTTPStatus.FORBIDDEN and origin.address is not None:
             fix += " If they allow names only, set egress_proxy_resolves."
@@ -752,6 +758,8 @@ def check_proxy_response(response: Response, origin: Origin) -> None:
         raise ProxyLookupFailed("The proxy cannot resolve the receiver. Check the URL and the proxy's name servers.")
     if _OWN_ERROR.match(error) or (status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers):
         raise ProxyFailed(f"The proxy is failing or overloaded (status {status}). Check the proxy's log.")
+    if _ROUTE_ERROR.match(error):
+        raise ProxyHasNoRoute("The proxy has no route to the receiver. Check the URL and the proxy's network.")
     names_receiver = _CONNECT_ERROR.match(error) or _TRANSFER_ERROR.match(error)
     if is_connect and not (names_receiver if error else status in _UNREACHABLE_STATUSES):
         raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). Check the proxy's log.")

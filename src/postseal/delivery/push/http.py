@@ -11,7 +11,7 @@ import ssl
 import time
 from calendar import timegm
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from email.utils import parsedate_to_datetime
 from functools import lru_cache, partial
 from http import HTTPStatus
@@ -204,13 +204,18 @@ class HttpSender:
         try:
             async with asyncio.timeout(self._timeout_s) as limit:
                 *others, last = await self._list_origins(attempt, limit)
+                has_route = False
                 for attempt.origin in others:
                     try:
                         return await self._exchange(attempt, limit)
-                    except (connections.ReceiverUnreachable, TimeoutError):
+                    except (connections.ReceiverUnreachable, TimeoutError) as error:
+                        has_route |= not isinstance(error, connections.ProxyHasNoRoute)
                         self._record(attempt, None)
                 attempt.origin = last
-                return await self._exchange(attempt, limit)
+                # A missing route explains the failure only if it affects every address.
+                with suppress(connections.ProxyHasNoRoute) if has_route else nullcontext():
+                    return await self._exchange(attempt, limit)
+                raise connections.ReceiverUnreachable("The proxy cannot connect. Check the URL and the receiver.")
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             self._record(attempt, None)
             if await self.pool.is_proxy_silent(error, attempt.peers.proxy):
@@ -284,10 +289,11 @@ class HttpSender:
             headers += self.pool.proxy_header
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
         response = await connection.request(head.encode() + request.body)
-        if is_relayed:
+        result = classify_response(response.status, response.headers, self._now())
+        if is_relayed and result.retry_after_s is None:  # Waiting is right, whichever proxy has asked for it.
             connections.check_proxy_response(response, connection.origin)
         self._record(attempt, response.status)
-        return classify_response(response.status, response.headers, self._now())
+        return result
 
 
 @lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
