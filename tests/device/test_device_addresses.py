@@ -528,6 +528,24 @@ def test_events_leave_a_server_that_reads_but_cannot_commit(plane: Plane, device
 
 
 @pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("kind", ["heartbeat", "acme.unknown"])
+def test_events_stay_at_a_server_that_settles_part_of_a_batch(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, kind: str
+):
+    """The service ends a slow batch early if the device is in debt. It has accepted or rejected the first event."""
+    monkeypatch.setattr("postseal.ingest.receive.SLOW_BATCH_S", 0)
+    monkeypatch.setattr("postseal.limits.RateLimiter.remaining", lambda _limiter, _key: -1)
+    device.send(kind, beat(1))
+    send(device, 2)
+    requests = list[bytes]()
+    with listening(between(plane.url, requests.append), at=("127.0.0.2", port_of(plane))):
+        set_url(device, f"http://two.example:{port_of(plane)}")
+        report = device.sync(retry_for_s=0)
+    assert plane.cursor("sensor") == (2, 2)
+    assert sum(b"/envelopes/batch" in request for request in requests) == report.settled
+
+
+@pytest.mark.usefixtures("two_addresses")
 def test_a_request_leaves_a_server_without_the_tenants_key_file():
     healthy, keyless = answer("200 OK", b"{}"), answer("503 No", problem("signing_unavailable", retryable=True))
     with (

@@ -88,8 +88,7 @@ def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float
         )
 
     verdicts = response.read_lines(Verdict, len(events), matches)
-    # The status is 200 even if nothing can commit.
-    if any(each.reason == Reason.UNAVAILABLE for each in verdicts) and not any(each.outcome for each in verdicts):
+    if all(each.reason == Reason.UNAVAILABLE for each in verdicts):  # The status is 200 even if nothing can commit.
         http.failover.on_response(Reason.UNAVAILABLE)
     return verdicts, response.now_ms or 0
 

@@ -515,10 +515,11 @@ class Sender:
             self._outbox.block(project, reason)
             self._reconciled_inode = None
             return _Step.DONE
-        if RefusalAction.WAIT in actions and (beyond or None not in actions):  # A partly accepted batch is progress.
+        has_settled = bool({None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions))
+        if RefusalAction.WAIT in actions and (beyond or not has_settled):  # A partly settled batch is progress.
             self._reconciled_inode = None  # An earlier event may be missing.
             return _Step.LOST if has_other_events else _Step.DEFER
-        return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
+        return _Step.PROGRESS if has_settled else _Step.RETRY
 
     def _deliver(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int] | None:
         """Post a batch and tell the batcher the result. Return None if the batcher must choose again."""
