@@ -320,6 +320,17 @@ def test_a_running_device_fills_the_sequences_of_dropped_events(plane: Plane, tm
     assert plane.cursor("sensor", "zeus") == (3, 3)
 
 
+@pytest.mark.parametrize(
+    "evidence", ["UPDATE streams SET highest = 2", "UPDATE events SET state = 'acknowledged' WHERE sequence = 3"]
+)
+def test_a_loss_behind_a_gap_is_recorded(device: Device, evidence: str):
+    """The first event never arrived, so the restore does not move the contiguous cursor."""
+    send(device, 1, 2, 3)
+    device._store.write("DELETE FROM events WHERE sequence = 2")
+    device._store.write(evidence)
+    assert (device.sync().filled, problems(device)) == (1, {"outbox": "events_lost"})
+
+
 def test_events_no_longer_stored_are_replaced_by_heartbeats(monkeypatch: pytest.MonkeyPatch, device: Device):
     """The device uses several transactions."""
     monkeypatch.setattr(outbox, "CHUNK_ROWS", 10)

@@ -453,7 +453,7 @@ class Sender:
         cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
         if stream.blocked or remote.missing or cursors != {stream.next - 1}:
             missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
-            is_restored = remote.contiguous_through < stream.contiguous
+            is_restored = remote.contiguous_through < stream.contiguous or remote.highest < stream.highest
             try:
                 self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
                 if lost := self._outbox.requeue(project, missing):
@@ -468,7 +468,7 @@ class Sender:
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
                 log.warning("%s", EVENTS_LOST.format(project, filled))  # Commands hide `condition_log`.
-                if is_restored:  # `outbox drop` leaves gaps on purpose, and a repair counts its own.
+                if is_restored or lost:  # `outbox drop` leaves gaps on purpose, and a repair counts its own.
                     record_gaps(self._home.database, project, filled)
             with suppress(OutboxFull):
                 self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
