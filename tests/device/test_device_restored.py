@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,7 @@ from postseal.device import Command, Device, DeviceError, background, batches, h
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import FileLock, Home
-from postseal.device.repair import PAGE
+from postseal.device.repair import PAGE, list_losses
 from postseal.errors import NotEnrolled, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
@@ -329,6 +329,27 @@ def test_a_loss_behind_a_gap_is_recorded(device: Device, evidence: str):
     device._store.write("DELETE FROM events WHERE sequence = 2")
     device._store.write(evidence)
     assert (device.sync().filled, problems(device)) == (1, {"outbox": "events_lost"})
+
+
+@pytest.mark.parametrize("is_crash", [True, False], ids=["crash", "full disk"])
+@pytest.mark.parametrize("filled_through", [0, 1, 5])
+def test_lost_events_are_counted_once_if_the_filling_ends_early(
+    plane: Plane, home: Path, opened: Opened, filled_through: int, is_crash: bool
+):
+    def fill_some(project: str, _missing: outbox.Ranges) -> int:
+        count = outbox.Outbox.fill_gaps(device.outbox, project, [(1, filled_through)])
+        if is_crash:
+            raise SystemExit
+        return count
+
+    with Device(home) as device:
+        send(device, *range(1, 6))
+        device._store.write("DELETE FROM events WHERE sequence <> 3")
+        device._store.write("UPDATE streams SET contiguous = 5, highest = 5")
+        with patch.object(device.outbox, "fill_gaps", fill_some), suppress(SystemExit):
+            device.sync()
+    opened(home).sync()
+    assert (plane.numbers("sensor"), list_losses(home / "device.db")) == ([0, 0, 3, 0, 0], [4])
 
 
 def test_events_no_longer_stored_are_replaced_by_heartbeats(monkeypatch: pytest.MonkeyPatch, device: Device):

@@ -488,6 +488,11 @@ class Outbox:
         select = "SELECT count(*) FROM events WHERE project = ? AND state = 'acknowledged' AND sequence BETWEEN 1 AND ?"
         return self._store.query(select, project, through)[0][0]
 
+    def find_gaps(self, project: str, missing: Ranges) -> Ranges:
+        """Return the missing sequences that have no event here either."""
+        with self._store.reading() as database:
+            return [(gap[0], gap[-1]) for gap in _find_gaps(database, project, missing) if gap]
+
     def fill_gaps(self, project: str, missing: Ranges) -> int:
         """Add fillers for the missing sequences that have no event here either, and return their count.
 
@@ -497,7 +502,7 @@ class Outbox:
         with suppress(OutboxFull):
             while True:
                 with self._store.reading() as database:
-                    gaps = list(islice(_find_gaps(database, project, missing), CHUNK_ROWS))
+                    gaps = list(islice(chain.from_iterable(_find_gaps(database, project, missing)), CHUNK_ROWS))
                 if not gaps:
                     break
                 for start in range(0, len(gaps), FILLER_ROWS):
@@ -685,7 +690,7 @@ def _estimate_bytes(event: Event) -> int:
     return 0
 
 
-def _find_gaps(database: sqlite3.Connection, project: str, missing: Ranges) -> Iterator[int]:
+def _find_gaps(database: sqlite3.Connection, project: str, missing: Ranges) -> Iterator[range]:
     """Yield the sequences in the ranges that were assigned but have no event."""
     [next_sequence] = database.execute("SELECT next FROM streams WHERE project = ?", [project]).fetchone()
     in_range = "FROM events WHERE project = ? AND state <> 'rejected' AND sequence >= ? AND sequence < ?"
@@ -696,5 +701,5 @@ def _find_gaps(database: sqlite3.Connection, project: str, missing: Ranges) -> I
             continue  # The usual case. Avoid reading up to a million rows.
         present = database.execute(f"SELECT sequence {in_range} ORDER BY sequence", [project, first, end])
         for [sequence] in chain(present, [[end]]):
-            yield from range(expected, sequence)
+            yield range(expected, sequence)
             expected = sequence + 1

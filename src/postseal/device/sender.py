@@ -465,11 +465,12 @@ class Sender:
                 if is_restored:
                     self.gap_cause = "the service has lost events"
                 raise
+            # `outbox drop` leaves gaps on purpose, and a repair counts its own.
+            if (is_restored or lost) and (gaps := self._outbox.find_gaps(project, missing)):
+                record_gaps(self._home.database, project, gaps)  # This goes first, because fillers hide the loss.
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
                 log.warning("%s", EVENTS_LOST.format(project, filled))  # Commands hide `condition_log`.
-                if is_restored or lost:  # `outbox drop` leaves gaps on purpose, and a repair counts its own.
-                    record_gaps(self._home.database, project, filled)
             with suppress(OutboxFull):
                 self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
         self._reconciled_inode = self._store.inode
