@@ -446,6 +446,7 @@ def test_result_of_an_intent_that_is_signed_again_replaces_the_old_result(
     assert receive() == 1
     if old_result == "acknowledged":  # The service has lost the result, and the device has not noticed yet.
         device._store.write("UPDATE events SET state = 'acknowledged', ended_ms = ?", time.time_ns() // 1_000_000)
+        device._store.write("UPDATE streams SET contiguous = 1, highest = 1")
     lose_commands(plane)
     send(commands, idempotency_key="once")
     for table in ("deliveries", "payloads"):

@@ -186,16 +186,21 @@ class EventWriter:
 
         An intent that a restored service signs again keeps its id. The service then refuses the earlier result.
         """
-        select = "SELECT id, project, sequence, state, payload FROM events WHERE project = ? AND idempotency_key = ?"
+        select = """
+            SELECT id, project, sequence, state, ended_ms, payload FROM events
+            WHERE project = ? AND idempotency_key = ?"""
         if (row := self.row(select, result.project, key)) is None:
             return False
-        number, project, sequence, state, payload = row
+        number, project, sequence, state, ended_ms, payload = row
         data: dict[str, Any] = read_member(payload, "data") or {}
         if data.get("command") != result.data["command"]:
             return False
         self.database.execute("DELETE FROM events WHERE id = ?", [number])
-        if state == "pending":
+        if state != "rejected" and sequence > 0:  # A rejected event or a repeat already has a filler.
             self.fill(project, [sequence])
+            # A gap would count as a lost event. An acknowledged filler is sent only if the service lacks the sequence.
+            update = "UPDATE events SET state = ?, ended_ms = ? WHERE id = last_insert_rowid()"
+            self.database.execute(update, [state, ended_ms])
         return True
 
     def _find_duplicate(self, project: str, event: Event) -> Sent | None:

@@ -63,8 +63,7 @@ MAX_LEAD: Final = 1_000  # Sequences that a stream may have assigned without any
 READ_RETRY_S: Final = 5.0  # A repair retries unreadable blocks for this long, and then gives up their rows.
 COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
 EVENTS_LOST: Final = (
-    "{}: events missing from both the service and this device: {}. They are lost, unless they were command results"
-    " that newer results replaced. Heartbeats fill the gaps"
+    "{}: events missing from both the service and this device: {}. They are lost. Heartbeats fill the gaps"
 )
 
 Row = dict[str, Any]
