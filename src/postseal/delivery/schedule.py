@@ -109,7 +109,7 @@ SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
        floor(greatest(date_part('epoch', due.fresh), 0) * 1e6)::bigint, coalesce(h.resumes, 0),
        h.failing_since IS NOT NULL,
        greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0),
-       (greatest(date_part('epoch', h.last_success_at), 0) * 1e6)::bigint
+       least(greatest(date_part('epoch', h.last_success_at), 0) * 1e6, 1e18)::bigint
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s::bigint) AS s
 LEFT JOIN LATERAL (
     SELECT h.paused_until, h.resumes, h.failing_since, h.last_success_at FROM destination_health h

@@ -71,7 +71,7 @@ class Flow:
         self._limited_s = -inf  # the time of the first success after the latest pause for a refusal
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
         self._last_success_us = 0  # of all workers, on the database's clock
-        self._is_accepting = False  # whether that time has advanced since the latest pause for a refusal
+        self._is_accepting = False  # whether that time has changed since the latest pause for a refusal
 
     @property
     def is_probing(self) -> bool:
@@ -137,7 +137,7 @@ class Flow:
 
     def on_scanned(self, last_success_us: int, waiting_since_us: int) -> None:
         """Record the stored times of any worker's latest success and of the oldest due delivery. 0 means unknown."""
-        if last_success_us > self._last_success_us:
+        if last_success_us not in (0, self._last_success_us):  # The database's clock may have been set back.
             self._last_success_us, self._is_accepting = last_success_us, True
         if not self._pacer.is_refused:  # The pause itself causes a backlog.
             self._pacer.has_backlog = waiting_since_us <= self._last_success_us

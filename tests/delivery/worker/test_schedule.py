@@ -252,8 +252,9 @@ async def test_slow_scans_are_rare_during_a_backlog(
         clock.now_s += 0.6 * schedule.SCAN_EVERY_S
 
 
+@pytest.mark.parametrize("first_success_at", ["now", "tomorrow", "infinity"])
 async def test_a_growing_pause_is_shared_only_while_no_worker_succeeds(
-    access: Access, database: Database, clock: StillClock
+    access: Access, database: Database, clock: StillClock, first_success_at: str
 ):
     """A receiver took one request at a time. The worker that kept coming second paused all workers for minutes."""
     concurrency = Concurrency(total=100, per_destination=10, clock=clock)
@@ -261,7 +262,7 @@ async def test_a_growing_pause_is_shared_only_while_no_worker_succeeds(
     stored: list[float] = []
     for has_succeeded, requested_s in [(True, None), (True, None), (True, 3.0), (False, None), (False, None)]:
         if has_succeeded:
-            sql(access, "UPDATE destination_health SET last_success_at = now()")
+            sql(access, "UPDATE destination_health SET last_success_at = %s", ["now" if stored else first_success_at])
         assert await RoundRobin(database, clock).next_batch(concurrency.has_room)
         pause = flow.record(AttemptResult(Code.RATE_LIMITED, requested_s), began_s=clock(), now_s=clock())
         assert pause
