@@ -106,6 +106,44 @@ def test_workers_stay_below_a_limit_that_allows_bursts_and_asks_for_long_pauses(
     assert receiver.taken > 0.55 * rate * 1800
 
 
+@pytest.mark.parametrize("workers", [2, 4])
+def test_workers_do_not_collide_after_every_pause_at_a_receiver_that_takes_one_request(workers: int):
+    """All workers resumed together, so the receiver got one delivery for each pause."""
+    planned = {Flow(16, 0.0): list[float]() for _ in range(workers)}
+    taken, success_us, paused_until_s, chance = 0, 0, 0.0, Random(1)
+    for step in range(1, 4800):  # A request takes one step.
+        now_s, senders = step / 4, list[Flow]()
+        for flow, times in chance.sample([*planned.items()], workers):
+            if now_s < paused_until_s:
+                flow.on_paused(paused_until_s - now_s, now_s)
+                times.clear()
+                continue
+            flow.on_scanned(success_us, 0, now_s)
+            if not times and flow.room(now_s, 0):
+                times.append(now_s + flow.begin(now_s))
+            if times and times[0] <= now_s:
+                times.clear()
+                senders.append(flow)
+        for flow in senders:
+            result = AttemptResult() if flow is senders[0] else AttemptResult(Code.RATE_LIMITED, 30.0)
+            if pause := flow.record(result, began_s=now_s, now_s=now_s):
+                paused_until_s = now_s + pause.seconds
+            else:
+                taken, success_us = taken + 1, step
+    assert taken > 200
+
+
+@pytest.mark.parametrize(("others_succeed_until_s", "resumes_s"), [(0, 90), (60, 120), (200, 230), (1000, 360)])
+def test_a_worker_yields_for_a_limited_time_and_only_while_others_succeed(others_succeed_until_s: int, resumes_s: int):
+    flow, sent_s = Flow(16, 0.0), list[int]()
+    for now_s in range(400):
+        flow.on_scanned(1 + min(now_s, others_succeed_until_s), 0, now_s)
+        if flow.room(now_s, 0):
+            sent_s.append(now_s)
+            flow.record(AttemptResult(Code.RATE_LIMITED, 30.0), began_s=now_s, now_s=now_s)
+    assert sent_s[:4] == [0, 30, 60, resumes_s]
+
+
 def test_rare_random_pauses_do_not_keep_lowering_the_rate():
     """Each pause counted as a rate limit, although the receiver had long accepted a higher rate."""
     flow, chance, taken, next_s = Flow(16, 0.0), Random(1), 0, 0.0
@@ -126,10 +164,10 @@ def test_two_long_pauses_confirm_a_limit_only_with_a_backlog(waiting_since_us: i
     for now_s in (0.0, 35.0):
         flow.room(now_s, 0)
         flow.record(AttemptResult(), began_s=now_s, now_s=now_s)
-        flow.on_scanned(2, waiting_since_us)
-        flow.on_scanned(0, waiting_since_us)  # as after a claim
+        flow.on_scanned(2, waiting_since_us, now_s)
+        flow.on_scanned(0, waiting_since_us, now_s)  # as after a claim
         flow.record(AttemptResult(Code.RATE_LIMITED, 30.0), began_s=now_s, now_s=now_s)
-        flow.on_scanned(2, 0)  # The refused delivery is due again.
+        flow.on_scanned(2, 0, now_s)  # The refused delivery is due again.
     flow.room(65.0, 0)
     assert (flow.room(70.0, 0) == 1) == is_paced
 

@@ -321,7 +321,7 @@ class Concurrency:
         if due.resumes and due.resumes != self.get_flow(*destination).resumes:
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
         if flow := self._flows.get(destination):
-            flow.on_scanned(due.last_success_us, 0 if due.retries_due else due.fresh_from_us)
+            flow.on_scanned(due.last_success_us, 0 if due.retries_due else due.fresh_from_us, self._clock())
         if self._available(*destination, due.is_failing) <= 0:
             return False
         room = self._room(destination, self._by_destination[destination])

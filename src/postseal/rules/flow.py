@@ -25,6 +25,8 @@ FORGET_LIMIT_S = 7200.0  # how long a 503 counts as a rate limit; it must outlas
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
 ISOLATED_REFUSAL_S = 2.0  # a refusal is isolated after this long without one; shorter than a delivery's first backoff
+YIELD_AFTER_PAUSES = 3  # after fewer pauses, a newly scanned success may be this worker's own
+LONGEST_YIELD_S = 300.0
 BREAKER_OPEN = {first + step: step for first, steps in ((32, 7), (300, 15)) for step in range(steps)}
 """The numbers of consecutive failures at which the circuit breaker is open, each with the step of its growing pause.
 
@@ -52,6 +54,8 @@ class Flow:
     5. Any other failure that reached the receiver raises the concurrency, as a success does.
     6. An unreachable receiver or a failure on our side causes growing pauses, each followed by one probe request.
        Such a failure is ignored if another request succeeded in the meantime.
+    7. A worker that keeps getting `Retry-After` yields to the other workers for a time, as long as they succeed.
+       All workers resume together after a pause, so a receiver that takes one request at a time would refuse again.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
@@ -72,6 +76,8 @@ class Flow:
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
         self._last_success_us = 0  # of all workers, on the database's clock
         self._is_accepting = False  # whether that time has changed since the latest pause for a refusal
+        self._accepting_s = -inf  # when a scan last found that time changed
+        self._yields_until_s = -inf
 
     @property
     def is_probing(self) -> bool:
@@ -101,6 +107,8 @@ class Flow:
         if self.is_paused(now_s):
             return 0
         self._end_pause(now_s)
+        if now_s < min(self._yields_until_s, max(self._accepting_s, self.paused_until_s) + LONGEST_PAUSE_S):
+            return 0
         return self._pacer.cap(self.shared.cap(self._limit - in_flight, now_s), now_s)
 
     def begin(self, now_s: float) -> float:
@@ -135,10 +143,10 @@ class Flow:
             self._pause(max(_grow_pause(self._pauses), self._outage_pause_s), now_s)
         return None
 
-    def on_scanned(self, last_success_us: int, waiting_since_us: int) -> None:
+    def on_scanned(self, last_success_us: int, waiting_since_us: int, now_s: float) -> None:
         """Record the stored times of any worker's latest success and of the oldest due delivery. 0 means unknown."""
         if last_success_us not in (0, self._last_success_us):  # The database's clock may have been set back.
-            self._last_success_us, self._is_accepting = last_success_us, True
+            self._last_success_us, self._is_accepting, self._accepting_s = last_success_us, True, now_s
         if not self._pacer.is_refused:  # The pause itself causes a backlog.
             self._pacer.has_backlog = waiting_since_us <= self._last_success_us
 
@@ -151,7 +159,7 @@ class Flow:
         if self._pacer.slowed_s > self._succeeded_s:
             self._limited_s = now_s
         self._pauses, self._failures, self._untimed_429s, self._succeeded_s = 0, 0, 0, now_s
-        self._outage_s = 0.0
+        self._outage_s, self._yields_until_s = 0.0, -inf
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, self._limit + 1)
         self._pacer.on_success(now_s)
@@ -177,6 +185,8 @@ class Flow:
         self._pacer.slowed_s = now_s
         if self._is_accepting:  # This worker's growing pause must not stop the workers that succeed.
             pause_s, self._is_accepting = max(requested_s, FIRST_PAUSE_S), False
+            if self._pauses >= YIELD_AFTER_PAUSES:
+                self._yields_until_s = now_s + min(GROWTH_PAUSES * requested_s, LONGEST_YIELD_S)
         return Pause(pause_s, is_first) if attempted.throttled else None
 
     def _pause(self, pause_s: float, now_s: float) -> None:

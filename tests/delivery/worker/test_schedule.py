@@ -267,7 +267,7 @@ async def test_a_growing_pause_is_shared_only_while_no_worker_succeeds(
         pause = flow.record(AttemptResult(Code.RATE_LIMITED, requested_s), began_s=clock(), now_s=clock())
         assert pause
         stored.append(pause.seconds)
-        clock.now_s = flow.paused_until_s
+        clock.now_s += 60
     assert stored == [1, 1, 3, 8, 16]
 
 
