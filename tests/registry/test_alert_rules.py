@@ -13,6 +13,7 @@ from fleet import add_key, as_owner, enrol, issue
 from outgoing import Destination, decision, delivery_request, insert_intent, new_destination, new_tenant
 from postseal.database.access import Access
 from postseal.delivery import broadcasts, intents
+from postseal.delivery.destinations import DestinationsQuery, list_destinations
 from postseal.delivery.relay import Relay
 from postseal.fleet import alerts
 from postseal.fleet.alert_rules import AlertKind
@@ -168,12 +169,18 @@ async def test_a_project_that_a_device_has_left_gets_no_alert_about_its_credenti
     assert [each.project for each in (await alerts.list_alerts(watched.operator, AlertQuery())).items] == ["zeus"]
 
 
+async def list_failing(watched: Watched) -> set[str]:
+    listed = await list_destinations(watched.operator, DestinationsQuery(state="failing"))
+    return {each.destination for each in listed.items}
+
+
 async def test_the_alert_for_a_gone_destination_says_to_enable_it(watched: Watched, access: Access):
     watched.watch("destination_failing")
     new_destination(access)
     await watched.evaluate("UPDATE destinations SET disabled_at = now(), disabled_reason = 'gone'", WAIT)
     [alert] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
     assert alert.detail.endswith("then run `postseal destination enable`")
+    assert await list_failing(watched) == {"orders"}
 
 
 async def test_the_alert_for_a_failing_destination_says_how_to_end_the_backoff(watched: Watched, access: Access):
@@ -230,6 +237,7 @@ async def test_deliveries_that_expire_after_failures_raise_an_alert(watched: Wat
             owner.execute(record, values | {"stream": destination.stream})
     await watched.evaluate("SELECT", WAIT)
     assert await watched.firing() == {f"destination_failing destination/{name}" for name in ("down", "flaky", "busy")}
+    assert await list_failing(watched) == {"down", "flaky", "busy"}
     later = """
         UPDATE settlements SET settled_at = settled_at - interval '17 minutes';
         UPDATE deliveries SET expires_at = expires_at - interval '17 minutes'"""
@@ -237,7 +245,10 @@ async def test_deliveries_that_expire_after_failures_raise_an_alert(watched: Wat
     assert not await watched.firing()
 
 
-async def test_a_pause_raises_an_alert_after_ten_minutes_without_a_success(watched: Watched, access: Access):
+@pytest.mark.parametrize("shift", ["-11 minutes", "1 day"])
+async def test_a_pause_raises_an_alert_after_ten_minutes_without_a_success(
+    watched: Watched, access: Access, shift: str
+):
     watched.watch("destination_failing")
     new_destination(access)
     new_destination(access, "idle")
@@ -245,7 +256,7 @@ async def test_a_pause_raises_an_alert_after_ten_minutes_without_a_success(watch
     pause = "UPDATE destination_health SET last_code = 'status_5xx', paused_until = now() + interval '1 hour'"
     success = "UPDATE destination_health SET last_success_at = now()"
     assert await watched.evaluate(f"{success}; {pause}", WAIT) == []
-    assert await watched.evaluate(f"{success} - interval '11 minutes'", WAIT) == ["firing"]
+    assert await watched.evaluate(f"{success} + interval '{shift}'", WAIT) == ["firing"]
     assert await watched.evaluate(success, WAIT) == ["firing", "resolved"]
 
 

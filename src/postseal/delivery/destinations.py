@@ -28,7 +28,7 @@ from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.push.nats import NATS_URL, configured_sender
 from postseal.delivery.push.secrets import PROBE, DeploymentKey, SecretUnusable
-from postseal.delivery.queue import HEAD, Mode, bring_forward
+from postseal.delivery.queue import HEAD, NO_RECENT_SUCCESS, Mode, bring_forward
 from postseal.delivery.store import new_id
 from postseal.errors import AdminError, Reason, Unavailable
 from postseal.registry import streams
@@ -84,6 +84,29 @@ FAILING: LiteralString = """(
 )"""
 # The extra minute covers the time between two pauses, in which the worker tries the receiver again.
 PAUSED: LiteralString = "(h.last_code IS NOT NULL AND h.paused_until > clock_timestamp() - interval '1 minute')"
+# No attempt sets `failing_since` during a pause.
+_DOWN: LiteralString = f"(h.failing_since IS NOT NULL OR ({PAUSED} AND {NO_RECENT_SUCCESS}))"
+# Whether a delivery has recently reached its own expiry after a failure. A 503 among successes may be a rate limit.
+# Settlements have no index by time, so this samples the newest ones, and those before the oldest pending delivery.
+_LOSES_DELIVERIES: LiteralString = """EXISTS (
+    SELECT FROM unnest(ARRAY[
+        d.highest, (SELECT sequence FROM queue WHERE tenant = d.tenant AND stream = d.stream ORDER BY sequence LIMIT 1)
+    ]) AS sample (highest), LATERAL (
+        SELECT * FROM settlements WHERE tenant = d.tenant AND stream = d.stream AND sequence <= sample.highest
+        ORDER BY sequence DESC LIMIT 20
+    ) AS s
+    WHERE s.state = 'expired' AND s.settled_at BETWEEN now() - interval '16 minutes' AND clock_timestamp()
+      AND (SELECT expires_at <= s.settled_at FROM deliveries
+           WHERE tenant = s.tenant AND stream = s.stream AND sequence BETWEEN s.sequence AND s.sequence
+           ORDER BY sequence LIMIT 1)
+      AND ({down} OR (SELECT bool_or(status IS DISTINCT FROM 503) FROM attempts
+                       WHERE tenant = s.tenant AND stream = s.stream AND sequence = s.sequence))
+)""".replace("{down}", _DOWN)
+# After a success, a failure counts only for as long as the alert's delay, so that a short fault raises no alert.
+UNHEALTHY: LiteralString = f"""(
+    d.disabled_reason = 'gone' OR {FAILING} OR ({_DOWN} AND d.highest > h.settled)
+    OR (d.mode = 'push' AND ({_DOWN} OR h.last_failure_at > now() - interval '5 minutes') AND {_LOSES_DELIVERIES})
+)"""
 
 
 class _Row(Struct):
@@ -118,7 +141,7 @@ async def _audit(operator: Operator, action: str, name: DestinationName, **detai
 
 
 class DestinationsQuery(Request):
-    """A destination is `failing` if it is paused, or its last attempt failed and it has pending or dead deliveries."""
+    """A destination is `failing` if it is paused or gone, or its failures leave deliveries pending, dead or expired."""
 
     project: ProjectFilter = None
     destination: Annotated[Id | None, doc("Only this destination.")] = None
@@ -192,7 +215,7 @@ JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
 LIST: LiteralString = f"""{SELECT}
 WHERE {IN_SCOPE}
   AND CASE %(state)s::text
-          WHEN 'failing' THEN {FAILING} OR {PAUSED}
+          WHEN 'failing' THEN {UNHEALTHY} OR {PAUSED}
           WHEN 'disabled' THEN d.disabled_at IS NOT NULL
           ELSE true
       END

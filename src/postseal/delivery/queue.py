@@ -55,6 +55,9 @@ QueueKey = tuple[int, int]
 _ONGOING_SINCE: LiteralString = (
     "CASE WHEN h.last_failure_at > statement_timestamp() - interval '3 hours' THEN h.failing_since END"
 )
+NO_RECENT_SUCCESS: LiteralString = (
+    "h.last_success_at BETWEEN clock_timestamp() - interval '10 minutes' AND clock_timestamp() IS NOT TRUE"
+)
 
 HEAD: LiteralString = """
     SELECT q.sequence, q.stage, q.due_at FROM queue q
@@ -408,8 +411,7 @@ WITH presented AS MATERIALIZED (
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, m.ended, m.delivered, m.last_code, m.pause_ms, h.failing_since AS was_failing_since,
            {ongoing_since} AS ongoing_since,
-           m.failed OR h.last_success_at BETWEEN clock_timestamp() - interval '10 minutes' AND clock_timestamp()
-                       IS NOT TRUE AS failing
+           m.failed OR {no_recent_success} AS failing
     FROM (
         SELECT tenant, stream, count(*) FILTER (WHERE verdict IN ('delivered', 'dead')) AS ended,
                bool_or(verdict = 'delivered') AS delivered, max(code) AS last_code,
@@ -444,7 +446,7 @@ SELECT f.stream, NULL, CASE WHEN f.delivered THEN 'recovered' ELSE 'failing' END
        extract(epoch FROM clock_timestamp() - f.was_failing_since)::float8
 FROM health f
 WHERE CASE WHEN f.delivered THEN f.was_failing_since IS NOT NULL ELSE f.failing AND f.ongoing_since IS NULL END
-""".replace("{ongoing_since}", _ONGOING_SINCE)
+""".replace("{ongoing_since}", _ONGOING_SINCE).replace("{no_recent_success}", NO_RECENT_SUCCESS)
 
 
 async def settle(

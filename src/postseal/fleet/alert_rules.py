@@ -5,7 +5,7 @@ from typing import Final, LiteralString
 
 from msgspec import Struct
 
-from postseal.delivery.destinations import FAILING, PAUSED
+from postseal.delivery.destinations import FAILING, UNHEALTHY
 from postseal.delivery.queue import NEXT_ATTEMPT
 from postseal.fleet import health
 from postseal.fleet.rejected_events import EXPIRED_UNCLAIMED_AT
@@ -118,24 +118,6 @@ FROM destinations d
 CROSS JOIN LATERAL (SELECT * FROM destination_health WHERE tenant = d.tenant AND stream = d.stream LIMIT 1) AS h
 WHERE d.tenant = %(tenant)s AND d.mode = 'push'
 """
-# Whether a delivery has recently reached its own expiry after a failure. A 503 among successes may be a rate limit.
-# Settlements have no index by time, so this samples the newest ones, and those before the oldest pending delivery.
-LOSES_DELIVERIES: LiteralString = """EXISTS (
-    SELECT FROM unnest(ARRAY[
-        d.highest, (SELECT sequence FROM queue WHERE tenant = d.tenant AND stream = d.stream ORDER BY sequence LIMIT 1)
-    ]) AS sample (highest), LATERAL (
-        SELECT * FROM settlements WHERE tenant = d.tenant AND stream = d.stream AND sequence <= sample.highest
-        ORDER BY sequence DESC LIMIT 20
-    ) AS s
-    WHERE s.state = 'expired' AND s.settled_at BETWEEN now() - interval '16 minutes' AND clock_timestamp()
-      AND (SELECT expires_at <= s.settled_at FROM deliveries
-           WHERE tenant = s.tenant AND stream = s.stream AND sequence BETWEEN s.sequence AND s.sequence
-           ORDER BY sequence LIMIT 1)
-      AND (is_down OR (SELECT bool_or(status IS DISTINCT FROM 503) FROM attempts
-                       WHERE tenant = s.tenant AND stream = s.stream AND sequence = s.sequence))
-)"""
-# No attempt sets `failing_since` during a pause, so `is_down` repeats the ten-minute rule of `queue.SETTLE`.
-# After a success, a failure counts only for as long as the rule's delay, so that a short fault raises no alert.
 DESTINATION_FAILS: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
        concat('fails with ', h.last_code, ': check the receiver with `postseal destination test`, then ', CASE
@@ -144,13 +126,8 @@ SELECT d.project, 'destination/' || d.destination,
            WHEN {FAILING} THEN 'run `postseal dead-letter redrive` or `postseal dead-letter dismiss`'
            ELSE 'send new deliveries for the expired ones' END)
 {PUSH_DESTINATIONS}
-  AND (d.disabled_reason = 'gone' OR (d.disabled_at IS NULL AND (
-      SELECT {FAILING} OR (is_down AND d.highest > h.settled)
-             OR ((is_down OR h.last_failure_at > now() - interval '5 minutes') AND {LOSES_DELIVERIES})
-      FROM (SELECT h.failing_since IS NOT NULL
-                   OR ({PAUSED} AND h.last_success_at < now() - interval '10 minutes')) AS receiver (is_down)
-  )))
-"""  # noqa: S608 - only constants
+  AND (d.disabled_at IS NULL OR d.disabled_reason = 'gone') AND {UNHEALTHY}
+"""
 WEBHOOK_FAILS: LiteralString = """
 SELECT project, 'subscription/' || subscription,
        concat('has a webhook that fails with ', last_code, ': fix the receiver, then run `postseal webhook send-now`')

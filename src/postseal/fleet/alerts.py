@@ -25,7 +25,7 @@ from postseal.database import clock
 from postseal.database.access import WriteGate
 from postseal.database.pool import OPTIONAL
 from postseal.database.transaction import SET_PLANS
-from postseal.delivery.destinations import FAILING
+from postseal.delivery.destinations import UNHEALTHY
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued, Outbox
 from postseal.errors import AdminError, Reason
 from postseal.fleet import health
@@ -521,7 +521,7 @@ SELECT nullif(f.evaluated_at, '-infinity') AS evaluated_at, f.project, f.destina
        CASE WHEN f.destination IS NOT NULL THEN f.head - f.pushed END AS waiting, CASE
     WHEN f.destination IS NOT NULL AND d.url IS NULL
     THEN 'the destination was deleted: choose another with `postseal alert webhook`'
-    WHEN d.disabled_at IS NOT NULL OR {failing}
+    WHEN d.disabled_at IS NOT NULL OR {unhealthy}
     THEN 'the destination is disabled or failing: see `postseal destination list`'
     WHEN f.destination IS NOT NULL AND f.head > f.pushed AND EXISTS (
         SELECT FROM incidents
@@ -544,7 +544,7 @@ LEFT JOIN alert_feeds f ON f.tenant = t.tenant
 LEFT JOIN destinations d ON (d.tenant, d.project, d.destination) = (f.tenant, f.project, f.destination)
 LEFT JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
 WHERE t.tenant = %(tenant)s
-""".replace("{failing}", FAILING)
+""".replace("{unhealthy}", UNHEALTHY)
 
 
 @operation("GET", "/v1/admin/alerts/status", command="alert status TENANT")
