@@ -74,7 +74,7 @@ class Flow:
         self._paused_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
         self._limited_s = -inf  # the time of the first success after the latest pause for a refusal
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
-        self._last_success_us = 0  # of all workers, on the database's clock
+        self._last_success_us: int = 0  # of all workers, on the database's clock
         self._is_accepting = False  # whether that time has changed since the latest pause for a refusal
         self._accepting_s = -inf  # when a scan last found that time changed
         self._yields_until_s = -inf
