@@ -449,7 +449,6 @@ def test_several_subscriptions_and_devices_go_at_once(remote: Cli, tenant: str, 
     ("words", "name"),
     [
         *((f"{each} {{}}", "acme.x") for each in ("kind remove", "fleet-code revoke", "device withdraw")),
-        ("hold release {} --reason settled", "case"),
         *((f"key {verb} {{}}", "-" + "A" * 41) for verb in ("retire", "revoke")),
         *(
             (f"{each} {{}} apollo", "00000000-0000-7000-8000-00000000000")
@@ -466,6 +465,10 @@ def test_a_mistyped_option_after_a_key_id_revokes_nothing(local: Cli, tenant: st
     [key] = local("key", "list", tenant, "--json").document["items"]
     assert "keyid" in local("key", "revoke", tenant, key["keyid"], "--dry-run").why
     assert "revoked" not in local("key", "list", tenant).text
+
+
+def test_an_unquoted_reason_releases_no_hold(local: Cli, tenant: str) -> None:
+    assert local("hold", "release", tenant, "case-17", "--reason", "superseded", "by", "case-18").code == 2
 
 
 def test_enrolment_before_the_first_signing_key_audits_no_refusal(

@@ -114,7 +114,7 @@ class Release(HoldChange):
 @operation(
     "POST",
     "/v1/admin/holds/{hold}/release",
-    command="hold release TENANT HOLD...",
+    command="hold release TENANT HOLD",  # With several names, the words of an unquoted reason would release holds.
     show="hold {hold} of tenant {tenant} released",
 )
 async def release_hold(operator: Operator, request: Release) -> ChangedHold:
