@@ -1,14 +1,16 @@
 """The work of a feed statement depends on its page, not on the size of the feed or on statistics."""
 
+import asyncio
 import re
 
 import pytest
 
 from fleet import as_owner
-from orders import transact
+from postseal.database import arrays
 from postseal.database.access import Access
 from postseal.database.exchange import Statement
-from postseal.database.transaction import SET_BOUNDS_AND_PLANS, Connection, execute_indexed
+from postseal.database.pool import Part, connect
+from postseal.database.transaction import SET_BOUNDS_AND_PLANS, read_rows
 from postseal.feed import events, pusher
 from postseal.registry import feed
 
@@ -85,8 +87,9 @@ def test_finding_due_webhooks_takes_linear_work(access: Access, analysed: str):
             owner.execute("VACUUM ANALYZE feeds, subscriptions, subscription_cursors, webhooks")
         owner.execute(FILL_WEBHOOKS + ("ANALYZE" if analysed == "filled" else ""))
 
-    async def count_rows_read(connection: Connection) -> int:
-        assert (await execute_indexed(connection, pusher.FIND_DUE, {"per_tenant": 1})).rowcount
-        return (await (await connection.execute(ROWS_READ)).fetchall())[0][0]
+    async def count_rows_read() -> int:
+        async with await connect(access.of(Part.DELIVERY), prepare=True) as connection:
+            [[count]] = await read_rows(connection, pusher._FIND_DUE(per_tenant=arrays.int8(1)), Statement(ROWS_READ)())
+            return count
 
-    assert transact(access, count_rows_read) <= 3 * 500
+    assert 500 <= asyncio.run(count_rows_read()) <= 3 * 500

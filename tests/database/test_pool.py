@@ -27,8 +27,10 @@ from postseal import limits, logs
 from postseal.database import pool, session, transaction
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.exchange import Call, Statement, exchange
-from postseal.database.pool import Connection, Database, Part, Shares, connect
+from postseal.database.pool import FAILURES_IN_A_ROW, Connection, Database, Part, Shares, connect
+from postseal.delivery import schedule
 from postseal.errors import Unavailable
+from postseal.feed import pusher
 from postseal.ingest.store import BEGIN_GROUP
 from postseal.registry.authentication import TokenVerifier
 from postseal.wire.identity import generate_credential
@@ -224,6 +226,19 @@ async def test_a_long_wait_for_the_tenants_share_is_no_database_failure(
     with capture_logs() as logged, pytest.raises(Unavailable, match="its full share"):
         await late
     assert (logged, single.stats().timeouts, single.failing()) == ([], 0, None)
+
+
+@pytest.mark.new_database
+async def test_a_success_hides_no_failure_of_a_function_with_the_same_name(access: Access):
+    """Regression: the scan for deliveries kept `/readyz` green while the scan for webhooks failed."""
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE webhooks RENAME TO moved")
+    async with Database(access.of(Part.DELIVERY), prepare=True, size=1) as database:
+        for _ in range(FAILURES_IN_A_ROW):
+            with pytest.raises(psycopg.errors.UndefinedTable):
+                await database.exchange(pusher.find_due, tenant=None)
+            await database.exchange(partial(schedule.find_due, after=schedule.START, limit=1), tenant=None)
+        assert "UndefinedTable" in str(database.failing())
 
 
 async def test_a_transaction_pauses_ahead_of_its_tenants_other_work(single: Database, monkeypatch: pytest.MonkeyPatch):

@@ -476,4 +476,5 @@ async def _reconnect_if_needed(pool: AsyncConnectionPool[Any]) -> None:
 
 def _name_of(work: object) -> str:
     function = getattr(work, "func", work)  # A partial has no name.
-    return getattr(function, "__qualname__", type(function).__name__)
+    module = function.__module__.rpartition(".")[2]  # Several modules have a `find_due` or a `settle`.
+    return f"{module}.{getattr(function, '__qualname__', type(function).__name__)}"

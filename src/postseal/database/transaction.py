@@ -268,16 +268,16 @@ async def in_transaction(
 
 
 async def in_one_exchange(
-    connection: Connection, calls: Sequence[Call], tenant: str | None = None, *, is_read: bool = False
+    connection: Connection, calls: Sequence[Call], tenant: str | None = None, *, is_repeatable: bool = False
 ) -> list[Result]:
     """Like `in_transaction`, but run `calls` in a single round trip. Any exception closes the connection.
 
-    With `is_read`, a lost connection raises NotBegun, so that the pool repeats the calls on another one.
+    With `is_repeatable`, a lost connection raises NotBegun, so that the pool repeats the calls on another one.
     """
     begin = [*BEGIN_WITH_INDEX_PLANS, _REQUIRE_ACTIVE(tenant=tenant.encode())] if tenant else BEGIN_WITH_INDEX_PLANS
     with CommitWitness(connection) as witness:
         try:
-            async with first_round_trip(connection) if is_read else nullcontext():
+            async with first_round_trip(connection) if is_repeatable else nullcontext():
                 *results, committed = await exchange(connection, [*begin, *calls, COMMIT])
             witness.require_commit(committed.tag)
         except BaseException as error:
@@ -291,8 +291,11 @@ async def in_one_exchange(
 
 
 async def read_rows(connection: Connection, *calls: Call, tenant: str | None = None) -> list[tuple[Any, ...]]:
-    """Run calls that change nothing as a whole transaction, and return the last call's rows. Use this for polling."""
-    return (await in_one_exchange(connection, calls, tenant, is_read=True))[-1].rows
+    """Run calls that change nothing as a whole transaction, and return the last call's rows.
+
+    Use this for polling, through `Database.exchange`. Inside `Database.transact`, it would end that transaction.
+    """
+    return (await in_one_exchange(connection, calls, tenant, is_repeatable=True))[-1].rows
 
 
 async def _roll_back(connection: Connection, error: BaseException) -> None:
