@@ -346,6 +346,7 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
         ("http", response(504, "Proxy-Status: egress; error=dns_timeout"), "cannot resolve"),
         ("http", response(500, "X-Squid-Error: ERR_SOCKET_FAILURE 24"), "Check the proxy"),
         ("http", response(502, "X-Squid-Error: ERR_ZERO_SIZE_OBJECT 0"), ""),
+        ("http", response(401, "Retry-After: 9", "Proxy-Status: cdn; error=http_request_denied"), ""),
         ("http", response(407), "password in egress_proxy"),
         ("http", response(403, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "egress_proxy_resolves"),
         ("http", response(429, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "rate limit"),

@@ -747,6 +747,8 @@ def check_proxy_response(response: Response, origin: Origin) -> None:
     error = headers.get("x-squid-error", marker[1] if marker else "")
     if not (is_connect or error or status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
         return
+    if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+        return  # The receiver's own proxy has probably sent this.
     if fix := _FIX_BY_REFUSAL.get(status):
         if status == HTTPStatus.FORBIDDEN and origin.address is not None:
             fix += " If they allow names only, set egress_proxy_resolves."

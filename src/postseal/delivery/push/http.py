@@ -11,7 +11,7 @@ import ssl
 import time
 from calendar import timegm
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import lru_cache, partial
 from http import HTTPStatus
@@ -200,11 +200,10 @@ class HttpSender:
         return result
 
     async def _attempt(self, attempt: _Attempt) -> AttemptResult:
-        request = attempt.request
+        request, has_route = attempt.request, False
         try:
             async with asyncio.timeout(self._timeout_s) as limit:
                 *others, last = await self._list_origins(attempt, limit)
-                has_route = False
                 for attempt.origin in others:
                     try:
                         return await self._exchange(attempt, limit)
@@ -212,14 +211,13 @@ class HttpSender:
                         has_route |= not isinstance(error, connections.ProxyHasNoRoute)
                         self._record(attempt, None)
                 attempt.origin = last
-                # A missing route explains the failure only if it affects every address.
-                with suppress(connections.ProxyHasNoRoute) if has_route else nullcontext():
-                    return await self._exchange(attempt, limit)
-                raise connections.ReceiverUnreachable("The proxy cannot connect. Check the URL and the receiver.")
+                return await self._exchange(attempt, limit)
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             self._record(attempt, None)
             if await self.pool.is_proxy_silent(error, attempt.peers.proxy):
                 return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=connections.PROXY_SILENT)
+            if isinstance(error, connections.ProxyHasNoRoute) and has_route:  # An earlier address had the real fault.
+                return AttemptResult(Code.CONNECT_FAILED, advice="The proxy cannot connect. Check the receiver.")
             if isinstance(error, socket.gaierror) and self.pool.proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
                 return AttemptResult(Code.DNS_FAILED, ours=True, advice=advice)

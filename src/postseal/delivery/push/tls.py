@@ -164,8 +164,8 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         self._tls = context.wrap_bio(self._admitted, self._outgoing, server_hostname=host)
         self._allowance = MAX_HANDSHAKE_BYTES
         self._reads = self._record_cost = self._missing_bytes = 0
-        self._is_established = self._is_aborted = False
-        self._after_handshake: ExitStack | None = None  # Set during the handshake.
+        self._is_shaking_hands = self._is_established = self._is_aborted = False
+        self._deferred_close = ExitStack()
         self._received_or_closed = asyncio.Event()
 
     @property
@@ -175,11 +175,12 @@ class Layer(asyncio.Protocol, asyncio.Transport):
 
     async def shake_hands(self, threads: HandshakeThreads, caller: Caller) -> None:
         """Complete the handshake, which verifies the peer. Raises OSError. After an exception, only `abort` is safe."""
+        self._is_shaking_hands = True
         try:
-            with ExitStack() as self._after_handshake:
-                await self._run_handshake(threads, caller)
+            await self._run_handshake(threads, caller)
         finally:
-            self._after_handshake = None
+            self._is_shaking_hands = False
+            self._deferred_close.close()
 
     async def _run_handshake(self, threads: HandshakeThreads, caller: Caller) -> None:
         threads.check_budgets(caller.tenant, self._origin)
@@ -217,8 +218,8 @@ class Layer(asyncio.Protocol, asyncio.Transport):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Close the connection, after any records that wait for their time slice or for the end of the handshake."""
-        if self._after_handshake:  # In TLS 1.2, a response can follow the peer's last handshake message directly.
-            self._after_handshake.callback(self._close, exc)
+        if self._is_shaking_hands:  # In TLS 1.2, a response can follow the peer's last handshake message directly.
+            self._deferred_close.callback(self._close, exc)
             self._received_or_closed.set()
         else:
             read_in_slice(self.tenant, self._transport, partial(self._close, exc))
