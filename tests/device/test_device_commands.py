@@ -31,6 +31,7 @@ from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
 from postseal.delivery.groups import Groups
 from postseal.device import Command, Device, DeviceError, Reject, enrolment
+from postseal.device.events import PendingEvent
 from postseal.device.home import Home
 from postseal.errors import AdminError
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
@@ -454,6 +455,10 @@ def test_result_of_an_intent_that_is_signed_again_replaces_the_old_result(
     if old_result == "rejected":
         assert device.sync().rejected == 1
     assert receive() == 0
+    [[number]] = device._store.query("SELECT id FROM events WHERE NOT is_filler")
+    earlier = PendingEvent(number, PROJECT, 0, "", b"")
+    # A test of the link may send the filler only if the service has really acknowledged it.
+    assert len(device.outbox.find_delayed(earlier, 0)) == (old_result == "rejected")
     device.sync()
     assert commands.result(command, wait_s=0) == {"number": 1}
     assert json.dumps(plane.retained("sensor")).count(command) == 1

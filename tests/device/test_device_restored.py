@@ -23,7 +23,7 @@ from postseal.device import Command, Device, DeviceError, background, batches, h
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import FileLock, Home
-from postseal.device.repair import PAGE, list_losses
+from postseal.device.repair import PAGE, list_losses, record_gaps
 from postseal.errors import NotEnrolled, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
@@ -350,6 +350,12 @@ def test_lost_events_are_counted_once_if_the_filling_ends_early(
             device.sync()
     opened(home).sync()
     assert (plane.numbers("sensor"), list_losses(home / "device.db")) == ([0, 0, 3, 0, 0], [4])
+
+
+def test_the_same_sequences_count_again_under_a_new_name(tmp_path: Path):
+    for producer in ("acme/sensor", "acme/sensor", "acme/sensor-2"):
+        record_gaps(tmp_path / "device.db", "apollo", producer, [(1, 5)])
+    assert list_losses(tmp_path / "device.db") == [10]
 
 
 def test_events_no_longer_stored_are_replaced_by_heartbeats(monkeypatch: pytest.MonkeyPatch, device: Device):

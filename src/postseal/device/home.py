@@ -529,7 +529,7 @@ class Conditions:
         self._folder = folder
         self.logged: dict[str, Condition] = {}  # This process's own conditions, which a full disk cannot shorten.
         self._logged_s: dict[str, dict[str, float]] = {}  # When each recent line was logged, by subject.
-        self._booted_at_s: dict[str, float] = {}  # The time of the boot by the wall clock at each subject's last write.
+        self._booted_at_s: dict[str, float] = {}  # Wall-clock time minus uptime when each subject was last written.
         self.is_closed = False  # Whether the Device was closed.
 
     def report(

@@ -590,6 +590,7 @@ class Outbox:
         select = """
             SELECT id FROM events WHERE id IN (
                 SELECT id FROM events WHERE project = ?1 AND state = 'acknowledged' AND sequence > ?2
+                    AND reason IS NOT 'replaced'  -- The service may have another event with this sequence.
                 UNION ALL SELECT id FROM events WHERE id = ?3 AND sequence > ?2
             ) AND NOT (SELECT is_filler FROM events WHERE id = ?4) ORDER BY length(payload) LIMIT 1"""
         rows = self._store.query(select, event.project, event.sequence, number, event.number)
@@ -691,7 +692,7 @@ def _estimate_bytes(event: Event) -> int:
 
 
 def _find_gaps(database: sqlite3.Connection, project: str, missing: Ranges) -> Iterator[range]:
-    """Yield the sequences in the ranges that were assigned but have no event."""
+    """Yield ranges, possibly empty, of the missing sequences that were assigned but have no event."""
     [next_sequence] = database.execute("SELECT next FROM streams WHERE project = ?", [project]).fetchone()
     in_range = "FROM events WHERE project = ? AND state <> 'rejected' AND sequence >= ? AND sequence < ?"
     for first, last in missing:

@@ -75,7 +75,8 @@ class _Report(msgspec.Struct, frozen=True):
     saved: int
     lost: int | None  # An upper bound for the missing pending and rejected events. None means unknown.
     project: str = ""  # Set if the report is from `record_gaps`, and not from a repair.
-    gaps: list[tuple[int, int]] = []  # The project's lost sequences, as inclusive ranges.
+    gaps: list[tuple[int, int]] = []  # The lost sequences, as inclusive ranges.
+    producer: str = ""  # The tenant and device that `gaps` belong to. Sequences start again under a new name.
 
 
 class _Frame(msgspec.Struct, frozen=True):
@@ -160,21 +161,24 @@ def list_losses(file: Path) -> list[int | None]:
     return [report.lost for report in _read_reports(file).values() if report.lost != 0]
 
 
-def record_gaps(file: Path, project: str, gaps: Iterable[tuple[int, int]]) -> None:
+def record_gaps(file: Path, project: str, producer: str, gaps: Iterable[tuple[int, int]]) -> None:
     """Add sequences that a restored service has lost to `past_repairs`. The caller holds `syncing`.
 
     Each sequence counts once, so the call can be repeated after a crash.
     """
     folder = file.with_name(f"damaged-stream-{project}")
+    earlier = _read_reports(file).get(folder, _Report(0, 0))
+    known = earlier.gaps if earlier.producer == producer else []
     merged, end = list[tuple[int, int]](), 0
-    for first, last in sorted([*_read_reports(file).get(folder, _Report(0, 0)).gaps, *gaps]):
+    for first, last in sorted([*known, *gaps]):
         if last > end:
             merged.append((max(first, end + 1), last))
             end = last
-    lost = sum(last - first + 1 for first, last in merged)
+    before, after = (sum(last - first + 1 for first, last in ranges) for ranges in (known, merged))
+    lost = (earlier.lost or 0) + after - before
     with suppress(OSError):  # A fault of the disk must not stop the upload.
         make_private_folder(folder)
-        replace_private(folder / "report.json", msgspec.json.encode(_Report(0, lost, project, merged)))
+        replace_private(folder / "report.json", msgspec.json.encode(_Report(0, lost, project, merged, producer)))
 
 
 def _describe(folder: Path, report: _Report) -> Condition:

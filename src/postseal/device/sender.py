@@ -465,9 +465,10 @@ class Sender:
                 if is_restored:
                     self.gap_cause = "the service has lost events"
                 raise
-            # `outbox drop` leaves gaps on purpose, and a repair counts its own.
+            # Record a loss before fillers hide it. `outbox drop` leaves gaps on purpose, and a repair counts its own.
             if (is_restored or lost) and (gaps := self._outbox.find_gaps(project, missing)):
-                record_gaps(self._home.database, project, gaps)  # This goes first, because fillers hide the loss.
+                own = read_identity(self._store)
+                record_gaps(self._home.database, project, f"{own.tenant}/{own.device}", gaps)
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
                 log.warning("%s", EVENTS_LOST.format(project, filled))  # Commands hide `condition_log`.
