@@ -2,6 +2,8 @@
 
 import shutil
 import sqlite3
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -27,7 +29,7 @@ from postseal.device.repair import PAGE, list_losses, record_gaps
 from postseal.errors import NotEnrolled, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
-from until import until
+from until import WAIT_LIMIT_S, until
 
 
 @pytest.fixture(scope="module")
@@ -576,8 +578,9 @@ def test_a_fleet_code_enrols_a_device_again_only_if_the_service_has_lost_it(
             init()
             assert device.status().identity.url == url
             set_url(device, plane.url)
-            init()
-            opened(tmp_path / "home").sync()
+            # Regression: the command did not sync, and showed the lost events as arrived.
+            command = [Path(sys.executable).with_name("postseal"), "device", "init", "--home", tmp_path / "home"]
+            subprocess.run([*command, "--code", code], check=True, timeout=WAIT_LIMIT_S)
             require_once(plane, device, name, sent)
         plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s")
         plane.retire(name)

@@ -260,7 +260,7 @@ def _is_interactive() -> bool:
 
 
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
-    """Return whether this is a boot script's repeat: a fleet code for an enrolled home, without --restored."""
+    """Return whether this is a boot script's repeat: a fleet code that has changed nothing, without --restored."""
     keys = KeyStore(home)  # Open it before --keyring takes effect, so that a missing library cannot stop the undo.
     old = _find_identity(home, keys)
     target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
@@ -291,7 +291,9 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
             raise
         say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
     with suppress(DeviceError):  # The enrolment is complete. The status shows a keyring that fails now.
-        if exists(home.keyring) and not is_repeat and (new := _find_identity(home, keys)):
+        if (new := _find_identity(home, keys)) and old and new.keyid != old.keyid:
+            is_repeat = False  # A restore had lost the device, so the service also lacks its events.
+        if new and exists(home.keyring) and not is_repeat:
             say(f"the private key is in the system's keyring ({KeyStore(home).name_backend(new.keyid)})")
     if is_renamed:
         has_pending = any(stream.pending for stream in Device.inspect(home.root).streams)
