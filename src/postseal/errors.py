@@ -321,7 +321,7 @@ def require_seconds(**arguments: object) -> None:
 PATTERNS: Final = {
     "[a-z0-9][a-z0-9._-]{0,62}": "1 to 63 characters of a-z, 0-9 and . _ - that begin with a letter or a digit",
     "[A-Za-z0-9._:-]{1,128}": "1 to 128 characters of A-Z, a-z, 0-9 and . _ : -",
-    "[A-Za-z0-9_-]{43}": "43 characters of A-Z, a-z, 0-9 and _ -",
+    "[A-Za-z0-9_-]{43}": "a key id of 43 characters, as in `postseal key list`",
     "sha256:[0-9a-f]{64}": "sha256: and 64 characters of 0-9 and a-f",
     "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}": "a UUID in lower case",
     "[a-z_][a-z0-9_]{0,39}": "1 to 40 characters of a-z, 0-9 and _ that do not begin with a digit",

@@ -155,7 +155,7 @@ def delete_tenant(
     if logins:
         say(f"Drop these database logins, unless another tenant uses them: {', '.join(logins)}.")
     say(
-        f"If no other cell has the tenant, remove its signing keys from {folder_of(session.settings)} on every "
-        "machine, and its archive files. Otherwise keep them."
+        f"If no other cell has the tenant, remove its signing keys from {folder_of(session.settings) / tenant} on "
+        "every machine, and its archive files. Otherwise keep them."
     )
     session.print({"tenant": tenant, "state": "deleted"})

@@ -237,7 +237,7 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
     if request.adds_key:
         operator.warnings.add(
-            "the old keys and credentials stay valid. If this invitation changes the device's projects, they expire"
+            "this invitation revokes no old keys or credentials. If it changes the device's projects, they expire"
             " after `rotation_overlap_hours`. To replace the hardware, first run `postseal key revoke` and"
             " `postseal credential revoke`. Otherwise the old unit can take commands and block the new one"
         )
