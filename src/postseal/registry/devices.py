@@ -237,9 +237,10 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
     if request.adds_key:
         operator.warnings.add(
-            "this invitation revokes no old keys or credentials. If it changes the device's projects, they expire"
-            " after `rotation_overlap_hours`. To replace the hardware, first run `postseal key revoke` and"
-            " `postseal credential revoke`. Otherwise the old unit can take commands and block the new one"
+            "this invitation revokes no old keys or credentials. If it changes the projects, the old keys and"
+            " credentials expire after `rotation_overlap_hours`. To replace the hardware, first run"
+            " `postseal key revoke` and `postseal credential revoke`."
+            " Otherwise the old unit can take commands and block the new one"
         )
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 
