@@ -463,7 +463,7 @@ def test_commands_that_end_something_try_each_name(remote: Cli, tenant: str, wor
 
 def test_a_mistyped_option_after_a_key_id_revokes_nothing(local: Cli, tenant: str) -> None:
     [key] = local("key", "list", tenant, "--json").document["items"]
-    assert "keyid" in local("key", "revoke", tenant, key["keyid"], "--dry-run").why
+    assert local("key", "revoke", tenant, key["keyid"], "--dry-run").code == 2
     assert "revoked" not in local("key", "list", tenant).text
 
 

@@ -51,6 +51,7 @@ from postseal.registry.operation import (
     path_parameters,
     render,
 )
+from postseal.wire.envelope import KEYID
 
 Runner = Callable[[AnyOperation, Request], Any]
 Warn = Callable[[str], None]
@@ -142,7 +143,7 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         if either_url is not None:
             service_url, given["url"] = _assign_url(usage, given, service_url, either_url)
         calls = [given | {name: value} for value in given[name]] if (name := usage.repeated) else [given]
-        requests = [_request(usage, each) for each in calls]  # Validate all first: a name may be a mistyped option.
+        requests = [_request(usage, each) for each in calls]
         is_refused, is_local = False, service_url is None
         with _runner(session, operation, given.get("tenant"), service_url, credential_file) as run:
             for done, (each, request) in enumerate(zip(calls, requests, strict=True)):
@@ -310,6 +311,8 @@ def _flag_name(flag: str) -> str:
 
 
 def _request(usage: Usage, given: dict[str, Any]) -> Request:
+    if (keyid := given.get("keyid", "")).startswith("-") and not KEYID.fullmatch(keyid):  # See `takes_keyid`.
+        raise BadParameter("an argument that begins with a hyphen is neither an option nor a key id")
     operation = usage.operation
     values: dict[str, Any] = {}
     for name, field in operation.fields.items():
