@@ -182,6 +182,7 @@ def test_one_wrong_date_header_does_not_change_the_age_of_later_responses(
         return answer("200 OK", b"{}", f"Date: {date}")
 
     monkeypatch.setattr("postseal.device.system.uptime_s", lambda: now_s)
+    monkeypatch.setattr("postseal.device.connection.SUSPENSION_S", 60)  # A simulated wait passes in one step.
     with (
         listening(between("", respond)) as port,
         closing(http.HttpClient(http.Session(f"http://127.0.0.1:{port}"))) as client,

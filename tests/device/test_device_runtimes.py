@@ -31,7 +31,7 @@ from until import until
 
 SOURCE = Path(postseal.__file__).parent
 # SQLite 3.26 has these functions, and a Python that was built with it has these constants. Check before adding one.
-FUNCTIONS = "abs coalesce count hex ifnull instr length lower max min nullif substr total"
+FUNCTIONS = "abs coalesce count hex ifnull instr last_insert_rowid length lower max min nullif substr total"
 OTHER_CALLS = "incremental_vacuum integrity_check table_info wal_checkpoint route"  # Pragmas, and our own function.
 CONSTANTS = """BUSY CANTOPEN CONSTRAINT CORRUPT ERROR FULL IOERR IOERR_FSYNC IOERR_READ IOERR_SHMSIZE IOERR_SHORT_READ
     IOERR_WRITE NOTADB OK PROTOCOL READONLY"""

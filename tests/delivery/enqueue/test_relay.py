@@ -576,7 +576,7 @@ async def test_tenants_share_the_relay_by_time(relay: Relay, monkeypatch: pytest
 
     monkeypatch.setattr("postseal.delivery.relay.time", Mock(monotonic=lambda: sum(used_s.values())))
     listed = [(tenant, ("apollo",)) for tenant in costs_s]
-    monkeypatch.setattr(relay, "_database", Mock(transact=AsyncMock(return_value=listed)))
+    monkeypatch.setattr(relay, "_database", Mock(transact=AsyncMock(), exchange=AsyncMock(return_value=listed)))
     monkeypatch.setattr(relay, "_search", AsyncMock(return_value=list(costs_s)))
     monkeypatch.setattr("postseal.delivery.relay.SLACK_S", 0)
     monkeypatch.setattr("postseal.delivery.relay.MAX_SKIP_S", 10_000)

@@ -240,7 +240,7 @@ async def test_the_pause_after_a_scan_depends_on_its_duration(
         stop.set()
         return []
 
-    monkeypatch.setattr(project.pusher, "_database", SimpleNamespace(transact=scan))
+    monkeypatch.setattr(project.pusher, "_database", SimpleNamespace(exchange=scan))
     monkeypatch.setattr(pusher, "time", SimpleNamespace(monotonic=clock))
     monkeypatch.setattr(pusher, "asyncio", SimpleNamespace(sleep=sleep))
     await project.pusher._schedule(stop)
