@@ -110,7 +110,7 @@ def test_workers_stay_below_a_limit_that_allows_bursts_and_asks_for_long_pauses(
 def test_workers_do_not_collide_after_every_pause_at_a_receiver_that_takes_one_request(workers: int):
     """All workers resumed together, so the receiver got one delivery for each pause."""
     planned = {Flow(16, 0.0): list[float]() for _ in range(workers)}
-    taken, success_us, paused_until_s, chance = 0, 0, 0.0, Random(1)
+    taken, success_us, sole_worker, paused_until_s, chance = 0, 0, None, 0.0, Random(1)
     for step in range(1, 4800):  # A request takes one step.
         now_s, senders = step / 4, list[Flow]()
         for flow, times in chance.sample([*planned.items()], workers):
@@ -118,7 +118,7 @@ def test_workers_do_not_collide_after_every_pause_at_a_receiver_that_takes_one_r
                 flow.on_paused(paused_until_s - now_s, now_s)
                 times.clear()
                 continue
-            flow.on_scanned(success_us, 0, now_s)
+            flow.on_scanned(success_us, 0, now_s, must_yield=sole_worker not in (None, flow))
             if not times and flow.room(now_s, 0):
                 times.append(now_s + flow.begin(now_s))
             if times and times[0] <= now_s:
@@ -129,19 +129,47 @@ def test_workers_do_not_collide_after_every_pause_at_a_receiver_that_takes_one_r
             if pause := flow.record(result, began_s=now_s, now_s=now_s):
                 paused_until_s = now_s + pause.seconds
             else:
-                taken, success_us = taken + 1, step
-    assert taken > 200
+                taken, success_us, sole_worker = taken + 1, step, flow if flow.sends_alone else None
+    assert taken > 2000
 
 
-@pytest.mark.parametrize(("others_succeed_until_s", "resumes_s"), [(0, 90), (60, 120), (200, 230), (1000, 360)])
-def test_a_worker_yields_for_a_limited_time_and_only_while_others_succeed(others_succeed_until_s: int, resumes_s: int):
-    flow, sent_s = Flow(16, 0.0), list[int]()
-    for now_s in range(400):
-        flow.on_scanned(1 + min(now_s, others_succeed_until_s), 0, now_s)
-        if flow.room(now_s, 0):
-            sent_s.append(now_s)
-            flow.record(AttemptResult(Code.RATE_LIMITED, 30.0), began_s=now_s, now_s=now_s)
-    assert sent_s[:4] == [0, 30, 60, resumes_s]
+@pytest.mark.parametrize(
+    ("pauses_at_s", "takeover_s"),
+    [((), 1010), ((1001,), 1030), ((1001, 1022), 1042), (range(0, 1000, 25), 1020)],
+    ids=["silent", "paused", "blocked", "often paused"],
+)
+def test_a_worker_takes_over_when_the_sole_worker_stops_succeeding(pauses_at_s: Container[int], takeover_s: int):
+    flow = Flow(16, 0.0)
+    for now_s in range(takeover_s + 1):
+        flow.on_scanned(1 + min(now_s, 1000), 0, now_s, must_yield=True)
+        if now_s in pauses_at_s:
+            flow.on_paused(20.0, now_s)
+        assert bool(flow.room(now_s, 0)) == (now_s == takeover_s)
+
+
+@pytest.mark.parametrize(
+    ("durations_s", "sends_alone"), [([0.1], True), ([3.0], False), ([0.1, 3.0], True), ([0.1, 9.0], False)]
+)
+def test_a_slowed_worker_sends_alone_until_it_needs_its_full_concurrency(
+    durations_s: list[float], *, sends_alone: bool
+):
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(), began_s=0.0, now_s=0.0)
+    assert not flow.sends_alone
+    flow.record(THROTTLED, began_s=0.0, now_s=0.0)
+    for duration_s in durations_s:
+        flow.record(AttemptResult(), began_s=0.0, now_s=duration_s)
+    assert flow.sends_alone == sends_alone
+
+
+def test_a_worker_sends_alone_to_a_slow_receiver_that_takes_one_request_per_pause():
+    flow, sends_alone = Flow(16, 0.0), list[bool]()
+    for now_s in (0, 30, 60):
+        flow.begin(now_s)
+        flow.on_paused(30.0, now_s)
+        flow.record(AttemptResult(), began_s=now_s, now_s=now_s + 4)
+        sends_alone.append(flow.sends_alone)
+    assert sends_alone == [False, False, True]
 
 
 def test_rare_random_pauses_do_not_keep_lowering_the_rate():

@@ -334,6 +334,8 @@ class Settlement(Struct, frozen=True, gc=False):
     """The URL to which a push was sent."""
     is_refunded: bool = False
     """Whether a retry raises the attempt limit. A release always does."""
+    sole_worker: int = 0
+    """The id of a worker that wants to send alone after this success, or 0. See rule 7 of `Flow`."""
 
     def __repr__(self) -> str:
         return f"Settlement({self.stream}, {self.sequence}, {self.verdict})"  # Keeps the token out of logs.
@@ -361,14 +363,17 @@ class Settled(Struct, frozen=True, gc=False):
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 SETTLE: LiteralString = """
 WITH presented AS MATERIALIZED (
-    SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, a.refund, d.has_new_url,
+    SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, a.refund, a.sole_worker,
+           d.has_new_url,
            CASE WHEN d.has_new_url THEN 'release' ELSE a.verdict END AS verdict,
            CASE WHEN d.has_new_url THEN NULL ELSE a.code END AS code,
            CASE WHEN d.has_new_url THEN 0 ELSE a.delay_ms END AS delay_ms
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
                 %(token)s::uuid[], %(verdict)s::text[], %(code)s::text[], %(delay_ms)s::bigint[],
-                %(pause_ms)s::bigint[], %(status)s::bigint[], %(failed_url)s::text[], %(refund)s::bigint[])
-         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status, failed_url, refund)
+                %(pause_ms)s::bigint[], %(status)s::bigint[], %(failed_url)s::text[], %(refund)s::bigint[],
+                %(sole_worker)s::bigint[])
+         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status, failed_url, refund,
+               sole_worker)
     LEFT JOIN LATERAL (
         SELECT d.url IS DISTINCT FROM a.failed_url AS has_new_url FROM destinations d
         WHERE a.failed_url IS NOT NULL AND d.tenant = a.tenant AND d.stream BETWEEN a.stream AND a.stream
@@ -410,17 +415,17 @@ WITH presented AS MATERIALIZED (
     FROM owned m WHERE m.verdict IN ('retry', 'dead')
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, m.ended, m.delivered, m.last_code, m.pause_ms, h.failing_since AS was_failing_since,
-           {ongoing_since} AS ongoing_since,
+           {ongoing_since} AS ongoing_since, m.sole_worker,
            m.failed OR {no_recent_success} AS failing
     FROM (
         SELECT tenant, stream, count(*) FILTER (WHERE verdict IN ('delivered', 'dead')) AS ended,
                bool_or(verdict = 'delivered') AS delivered, max(code) AS last_code,
-               nullif(max(pause_ms), 0) AS pause_ms,
+               nullif(max(pause_ms), 0) AS pause_ms, max(sole_worker) AS sole_worker,
                bool_or(verdict <> 'release' OR code NOT IN ('status_429', 'status_4xx', 'status_5xx')) AS failed
         FROM (
-            SELECT tenant, stream, verdict, code, pause_ms FROM owned
+            SELECT tenant, stream, verdict, code, pause_ms, sole_worker FROM owned
             UNION ALL
-            SELECT tenant, stream, 'release', code, pause_ms FROM presented WHERE pause_ms > 0
+            SELECT tenant, stream, 'release', code, pause_ms, 0 FROM presented WHERE pause_ms > 0
         ) AS results
         WHERE verdict <> 'release' OR code IS NOT NULL GROUP BY tenant, stream
     ) AS m
@@ -435,6 +440,7 @@ WITH presented AS MATERIALIZED (
             ELSE h.failing_since
         END,
         last_success_at = CASE WHEN f.delivered THEN clock_timestamp() ELSE h.last_success_at END,
+        sole_worker = CASE WHEN f.delivered THEN f.sole_worker ELSE h.sole_worker END,
         last_failure_at = CASE WHEN f.last_code IS NULL THEN h.last_failure_at ELSE clock_timestamp() END,
         last_code = coalesce(f.last_code, h.last_code),
         paused_until = greatest(h.paused_until, clock_timestamp() + f.pause_ms * interval '1 ms')
@@ -467,6 +473,7 @@ async def settle(
         "status": arrays.int8s([each.status or 0 for each in settlements]),
         "failed_url": arrays.texts([each.url if each.code else None for each in settlements]),
         "refund": arrays.int8s([each.is_refunded for each in settlements]),
+        "sole_worker": arrays.int8s([each.sole_worker for each in settlements]),
     }
     rows = await _execute(connection, SETTLE, parameters, commit_for=tenant if commit else None)
     return Settled(

@@ -9,7 +9,7 @@ from collections.abc import Set as AbstractSet
 from functools import partial
 from itertools import islice
 from math import inf
-from random import sample
+from random import randrange, sample
 from typing import LiteralString, Protocol
 
 from msgspec import Struct
@@ -72,6 +72,8 @@ class Due(Struct, frozen=True, gc=False):
     """The rest of the stored pause. Nothing is due during a pause."""
     last_success_us: int = 0
     """The time of any worker's latest success, or 0 if it is unknown."""
+    sole_worker: int = 0
+    """The id of the worker with that success if it wants to send alone, or 0."""
 
 
 DUE_PUSHES: LiteralString = """
@@ -109,10 +111,10 @@ SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
        floor(greatest(date_part('epoch', due.fresh), 0) * 1e6)::bigint, coalesce(h.resumes, 0),
        h.failing_since IS NOT NULL,
        greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0),
-       least(greatest(date_part('epoch', h.last_success_at), 0) * 1e6, 1e18)::bigint
+       least(greatest(date_part('epoch', h.last_success_at), 0) * 1e6, 1e18)::bigint, coalesce(h.sole_worker, 0)
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s::bigint) AS s
 LEFT JOIN LATERAL (
-    SELECT h.paused_until, h.resumes, h.failing_since, h.last_success_at FROM destination_health h
+    SELECT h.paused_until, h.resumes, h.failing_since, h.last_success_at, h.sole_worker FROM destination_health h
     WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
 ) AS h ON true
 LEFT JOIN LATERAL (
@@ -293,6 +295,7 @@ class Concurrency:
     """
 
     def __init__(self, *, total: int, per_destination: int, clock: Callable[[], float]) -> None:
+        self.worker_id = randrange(1, 2**63)  # noqa: S311 - not a secret
         self.quick = defaultdict[str, set[int]](set)
         self._sizes = {"all": 2 * total, "quick": total, "slow": total, "hanging": total // 2}
         self._per_destination = per_destination
@@ -321,7 +324,9 @@ class Concurrency:
         if due.resumes and due.resumes != self.get_flow(*destination).resumes:
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
         if flow := self._flows.get(destination):
-            flow.on_scanned(due.last_success_us, 0 if due.retries_due else due.fresh_from_us, self._clock())
+            waiting_since_us = 0 if due.retries_due else due.fresh_from_us
+            must_yield = due.sole_worker not in (0, self.worker_id)
+            flow.on_scanned(due.last_success_us, waiting_since_us, self._clock(), must_yield=must_yield)
         if self._available(*destination, due.is_failing) <= 0:
             return False
         room = self._room(destination, self._by_destination[destination])

@@ -583,9 +583,18 @@ class Worker:
             backoff=self._config.backoff,
             random=self._chance(),
         )
-        pause_s = max(0.0, push.paused_until_s - self._clock())
-        outcome = decision.verdict, decision.code, decision.delay_s
-        return Settlement(*fence, *outcome, pause_s, push.attempted.status, lease.url, decision.is_refunded)
+        sends_alone = push.flow.sends_alone and not self._is_stopping
+        return Settlement(
+            *fence,
+            decision.verdict,
+            decision.code,
+            decision.delay_s,
+            pause_s=max(0.0, push.paused_until_s - self._clock()),
+            status=push.attempted.status,
+            url=lease.url,
+            is_refunded=decision.is_refunded,
+            sole_worker=self._concurrency.worker_id if sends_alone else 0,
+        )
 
     def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:
         """Count committed results, and report dead letters and the destinations whose state changed."""

@@ -25,8 +25,8 @@ FORGET_LIMIT_S = 7200.0  # how long a 503 counts as a rate limit; it must outlas
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
 ISOLATED_REFUSAL_S = 2.0  # a refusal is isolated after this long without one; shorter than a delivery's first backoff
-YIELD_AFTER_PAUSES = 3  # after fewer pauses, a newly scanned success may be this worker's own
-LONGEST_YIELD_S = 300.0
+MIN_TAKEOVER_S = 2 * LONG_PAUSE_S  # outlasts a short pause, which the other workers do not record
+MIN_DURATION_S = 0.001  # a request is assumed to take at least this long
 BREAKER_OPEN = {first + step: step for first, steps in ((32, 7), (300, 15)) for step in range(steps)}
 """The numbers of consecutive failures at which the circuit breaker is open, each with the step of its growing pause.
 
@@ -54,8 +54,9 @@ class Flow:
     5. Any other failure that reached the receiver raises the concurrency, as a success does.
     6. An unreachable receiver or a failure on our side causes growing pauses, each followed by one probe request.
        Such a failure is ignored if another request succeeded in the meantime.
-    7. A worker that keeps getting `Retry-After` yields to the other workers for a time, as long as they succeed.
-       All workers resume together after a pause, so a receiver that takes one request at a time would refuse again.
+    7. A worker that is slowed to less than one request in flight sends alone, until it needs its full concurrency.
+       Requests of several workers would overlap by chance, and a receiver with a concurrency limit would refuse them.
+       The other workers take over when its successes stop. One pause after a success does not count towards that time.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
@@ -64,6 +65,7 @@ class Flow:
     def __init__(self, concurrency: int, now_s: float, resumes: int = 0) -> None:
         self.resumes = resumes
         self.paused_until_s = -inf
+        self.sends_alone = False  # stored with each success, so that the other workers yield
         self.shared = SharedLimit(concurrency)
         self._pacer = Pacer(now_s)
         self._concurrency = concurrency
@@ -76,7 +78,7 @@ class Flow:
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
         self._last_success_us: int = 0  # of all workers, on the database's clock
         self._is_accepting = False  # whether that time has changed since the latest pause for a refusal
-        self._accepting_s = -inf  # when a scan last found that time changed
+        self._takeover_s = MIN_TAKEOVER_S  # how long a worker that sends alone may go without a success
         self._yields_until_s = -inf
 
     @property
@@ -107,7 +109,7 @@ class Flow:
         if self.is_paused(now_s):
             return 0
         self._end_pause(now_s)
-        if now_s < min(self._yields_until_s, max(self._accepting_s, self.paused_until_s) + LONGEST_PAUSE_S):
+        if now_s < self._yields_until_s:
             return 0
         return self._pacer.cap(self.shared.cap(self._limit - in_flight, now_s), now_s)
 
@@ -143,10 +145,18 @@ class Flow:
             self._pause(max(_grow_pause(self._pauses), self._outage_pause_s), now_s)
         return None
 
-    def on_scanned(self, last_success_us: int, waiting_since_us: int, now_s: float) -> None:
-        """Record the stored times of any worker's latest success and of the oldest due delivery. 0 means unknown."""
+    def on_scanned(
+        self, last_success_us: int, waiting_since_us: int, now_s: float, *, must_yield: bool = False
+    ) -> None:
+        """Record the stored times of any worker's latest success and of the oldest due delivery. 0 means unknown.
+
+        `must_yield` says that the success belongs to another worker, which sends alone.
+        """
         if last_success_us not in (0, self._last_success_us):  # The database's clock may have been set back.
-            self._last_success_us, self._is_accepting, self._accepting_s = last_success_us, True, now_s
+            self._last_success_us, self._is_accepting = last_success_us, True
+            self._yields_until_s = now_s + self._takeover_s if must_yield else -inf
+            if must_yield:  # Without own successes, the pauses would keep growing and delay a takeover.
+                self._pauses, self._outage_s = 0, 0.0
         if not self._pacer.is_refused:  # The pause itself causes a backlog.
             self._pacer.has_backlog = waiting_since_us <= self._last_success_us
 
@@ -159,11 +169,15 @@ class Flow:
         if self._pacer.slowed_s > self._succeeded_s:
             self._limited_s = now_s
         self._pauses, self._failures, self._untimed_429s, self._succeeded_s = 0, 0, 0, now_s
-        self._outage_s, self._yields_until_s = 0.0, -inf
+        self._outage_s = 0.0
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, self._limit + 1)
         self._pacer.on_success(now_s)
         self.shared.on_success(now_s - began_s)
+        rate = self._pacer.estimate_rate(now_s)
+        mean_in_flight = rate * max(now_s - began_s, MIN_DURATION_S)  # Little's law
+        is_starved = self._pacer.poor_rounds > 1 and rate < MIN_RATE  # Slow requests overlap even at such a rate.
+        self.sends_alone = is_starved or mean_in_flight < (self._concurrency if self.sends_alone else 1)
 
     def _on_refusal(self, attempted: AttemptResult, requested_s: float, now_s: float) -> Pause | None:
         if attempted.retry_after_s is None:
@@ -183,10 +197,10 @@ class Flow:
         is_first = now_s - self._paused_s > FORGET_PAUSE_S
         self._pause(max(pause_s, self._outage_pause_s) if attempted.throttled else pause_s, now_s)
         self._pacer.slowed_s = now_s
+        self._takeover_s = min(max(MIN_TAKEOVER_S, requested_s), LONGEST_PAUSE_S)
         if self._is_accepting:  # This worker's growing pause must not stop the workers that succeed.
             pause_s, self._is_accepting = max(requested_s, FIRST_PAUSE_S), False
-            if self._pauses >= YIELD_AFTER_PAUSES:
-                self._yields_until_s = now_s + min(GROWTH_PAUSES * requested_s, LONGEST_YIELD_S)
+            self._yields_until_s += pause_s
         return Pause(pause_s, is_first) if attempted.throttled else None
 
     def _pause(self, pause_s: float, now_s: float) -> None:
@@ -217,6 +231,7 @@ GROWTH_PAUSES = 12.0  # after a long pause, the rate doubles in this many times 
 SLOWEST_GROWTH_S = 900.0
 UNLIMITED_GROWTH = 50.0  # the rate limit is dropped after growing by this factor
 LONGEST_LIMIT_S = 1200.0  # the rate limit is dropped after this time without a pause
+POOR_ROUND_SUCCESSES = 2
 CLAIM_AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
 
 
@@ -233,6 +248,7 @@ class Pacer:
     def __init__(self, now_s: float) -> None:
         self.slowed_s = -inf  # the start of the latest pause for a refusal
         self.has_backlog = True  # whether the latest success left deliveries waiting
+        self.poor_rounds = 0  # consecutive rounds with at most POOR_ROUND_SUCCESSES
         self._rate: float | None = None  # at `_resumed_s`; None means no limit
         self._resumed_s = -inf
         self._growth_s = QUICK_GROWTH_S
@@ -250,6 +266,15 @@ class Pacer:
     def has_accepted(self) -> bool:
         """Whether the receiver has accepted a request since requests last resumed."""
         return self._accepted >= 1
+
+    @property
+    def _accepted_rate(self) -> float:
+        """The rate of successes before the latest refusal."""
+        return self._accepted / max(1.0, self.slowed_s - self._since_s)
+
+    def estimate_rate(self, now_s: float) -> float:
+        """Return the rate that the receiver seems to accept from this worker. It is infinite without a known limit."""
+        return min(self._rate_at(now_s) or inf, self._accepted_rate if self.is_refused else inf)
 
     def cap(self, count: int, now_s: float) -> int:
         """Lower `count` to the number of requests that can start within CLAIM_AHEAD_S."""
@@ -281,6 +306,7 @@ class Pacer:
         """Set the rate for the time after a refusal's pause, and begin a new round."""
         if self.has_accepted:  # Otherwise the previous pause was too short, which says nothing about the rate.
             self._set_rate(paused_until_s - self.slowed_s)
+        self.poor_rounds = self.poor_rounds + 1 if self._round_accepted <= POOR_ROUND_SUCCESSES else 0
         self._best_rate = max(self._best_rate, self._round_accepted / max(1.0, paused_until_s - self._round_began_s))
         self._accepted, self._round_accepted, self._round_began_s = 0.0, 0, paused_until_s
         self._since_s = self._next_s = now_s
@@ -288,7 +314,7 @@ class Pacer:
         self._resumed_s = min(now_s, paused_until_s + LONGEST_PAUSE_S)  # An idle worker may call this much later.
 
     def _set_rate(self, pause_s: float) -> None:
-        measured = self._accepted / max(1.0, self.slowed_s - self._since_s)
+        measured = self._accepted_rate
         is_relapse = pause_s > max(LONG_PAUSE_S, self.slowed_s - self._resumed_s)
         is_random = pause_s > LONG_PAUSE_S and measured < UNEXPLAINED_SHARE * self._best_rate
         # A first refusal confirms no limit. Nor does one below the measured rate, because slowing down did not help.
@@ -399,4 +425,4 @@ class SharedLimit:
 
     def _estimate_limit(self, duration_s: float) -> float:
         """Return how many requests a single-threaded receiver can finish in DRAIN_LOAD of one timeout period."""
-        return DRAIN_LOAD * self._timeout_s / max(duration_s, 0.001)
+        return DRAIN_LOAD * self._timeout_s / max(duration_s, MIN_DURATION_S)

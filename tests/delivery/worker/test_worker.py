@@ -8,12 +8,16 @@ import pytest
 from queueing import (
     LONG_S,
     FakeSender,
+    StillClock,
     at_once,
+    batch_worker,
     blocked,
     delivering,
     fill,
+    make_all_due,
     make_destination,
     make_worker,
+    run_batch,
     sql,
     stages,
     time_out_batches,
@@ -29,6 +33,7 @@ from postseal.delivery import pending, queue, schedule, worker
 from postseal.delivery.schedule import RoundRobin
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult, Code
+from postseal.rules.flow import MIN_TAKEOVER_S
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -46,6 +51,27 @@ async def test_two_workers_send_each_delivery_once_within_their_limits(access: A
     assert sum(count for key, count in (first.outcomes + second.outcomes).items() if key[2] == "delivered") == 400
     assert max(sender.most.values()) <= 2 * 8
     assert first.in_flight == second.in_flight == 0
+
+
+async def test_a_slowed_worker_sends_alone_until_it_falls_silent(access: Access, database: Database, clock: StillClock):
+    destination = make_destination(access, queued=1)
+    answers = [AttemptResult()] * 9 + [AttemptResult(Code.RATE_LIMITED, 1.0)]
+    slowed = batch_worker(database, FakeSender(lambda _: asyncio.sleep(0, answers.pop())), clock=clock)
+    other = batch_worker(database, at_once(), clock=clock)
+    await run_batch(other)
+    fill(access, destination, 2)
+    assert (await run_batch(slowed)).delivered == 1
+    sql(access, "UPDATE destination_health SET paused_until = NULL")
+    make_all_due(access)
+    clock.now_s += 2
+    assert await other.run_once() is None
+    assert (await run_batch(slowed)).delivered == 1
+
+    fill(access, destination, 1)
+    clock.now_s += 2
+    assert await other.run_once() is None
+    clock.now_s += MIN_TAKEOVER_S
+    assert (await run_batch(other)).delivered == 1
 
 
 @pytest.mark.parametrize(

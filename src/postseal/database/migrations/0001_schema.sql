@@ -613,9 +613,12 @@ CREATE TABLE destination_health (
     paused_until    timestamptz,
     -- Rises when an operation ends a pause. Workers also keep pauses in memory, and drop them when this number changes.
     resumes         bigint NOT NULL DEFAULT 0,
+    -- The random id of the worker with the latest success, if that worker wants to send alone. Otherwise 0.
+    sole_worker     bigint NOT NULL DEFAULT 0,
     PRIMARY KEY (tenant, stream)
 ) WITH (fillfactor = 50);
 GRANT INSERT ON destination_health TO {prefix}_admin;
+GRANT UPDATE (sole_worker) ON destination_health TO {prefix}_delivery;
 GRANT SELECT, UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at, paused_until, resumes)
     ON destination_health TO {prefix}_admin, {prefix}_delivery;
 
