@@ -284,6 +284,17 @@ def send(cli: Cli, url: str, tenant: str, shared_access: Access, keys: Path) -> 
     return "command", "send", tenant, "apollo", "d1", "acknowledgement", data
 
 
+def test_sending_to_a_disabled_destination_warns(remote: Cli, tenant: str, send: tuple[str, ...]) -> None:
+    assert remote(*send).err == ""
+    assert remote("destination", "disable", tenant, "apollo", "d1").code == 0
+    data = json.dumps(json.loads(send[-1]) | {"kind": "acknowledgement"})
+    sent, enqueued = remote(*send, "--json"), remote("delivery", "enqueue", tenant, "apollo", "d1", "--data", data)
+    for ran in (sent, enqueued):
+        assert (ran.code, "warning: destination 'd1' is disabled" in ran.err) == (0, True)
+    shown = remote("command", "show", tenant, "apollo", json.loads(sent.out)["command"], "--json").document
+    assert (shown["state"], shown["code"]) == ("pending", "destination_disabled")
+
+
 def test_a_command_is_stored_once_behind_a_proxy_that_repeats_and_refuses_it(
     cli: Cli, remote: Cli, url: str, tenant: str, send: tuple[str, ...]
 ) -> None:

@@ -61,12 +61,15 @@ ReplaceKey = Annotated[
 class Command(Result):
     """A command and its result. `done` is false while the command or its result is on the way.
 
-    `value` is the handler's return value. `code` and `text` come from the device's result. Without a result, `code` is
-    the cause of the last failed attempt, `device_retired` or `result_overdue` if that ended the wait, or `device_left`
-    while the command is pending for a device that has left the project. `kind` and the result disappear with their
-    payloads, after the retention. `state` is then the delivery's, and `code` is `result_expired`. `mayHaveRun` is true
-    once the device has claimed the command: a handler can outlast its lease, and neither expiry nor cancellation stops
-    it.
+    `value` is the handler's return value. `code` and `text` come from the device's result. Without a result, `code` is:
+
+    * `device_left` or `destination_disabled` while the device cannot claim the pending command
+    * `device_retired` or `result_overdue` if that ended the wait
+    * otherwise the cause of the last failed attempt
+
+    `kind` and the result disappear with their payloads, after the retention. `state` is then the delivery's, and `code`
+    is `result_expired`. `mayHaveRun` is true once the device has claimed the command: a handler can outlast its lease,
+    and neither expiry nor cancellation stops it.
     """
 
     command: str
@@ -91,7 +94,7 @@ class _Row(Command):
     is_result_overdue: bool = False
     is_result_expired: bool = False
     is_ended_by_retirement: bool = False
-    has_device_left: bool = False
+    blocker: str | None = None
 
 
 class _StoredResult(Struct):
@@ -130,7 +133,8 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.stream, v.seque
        c.answered_at IS NOT NULL AND c.result IS NULL AS is_result_expired,
        (r.retired_at IS NOT NULL AND s.state = 'delivered' OR r.retired_at <= s.settled_at AND s.state = 'cancelled')
            IS TRUE AS is_ended_by_retirement,
-       (d.project = ANY (r.left_projects)) IS TRUE AS has_device_left
+       CASE WHEN d.project = ANY (r.left_projects) THEN 'device_left'
+            WHEN d.disabled_at IS NOT NULL THEN 'destination_disabled' END AS blocker
 FROM unnest(%(commands)s::uuid[]) AS w (command)
 CROSS JOIN LATERAL (
     SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN w.command AND w.command
@@ -172,8 +176,8 @@ def _describe(row: _Row) -> Command:
         command.done, command.code = True, "result_overdue"
     if row.is_ended_by_retirement and row.answered_at_ms is None:  # The service refuses a retired device's results.
         command.done, command.code = True, "device_retired"
-    if row.has_device_left and row.state == "pending" and not command.done:
-        command.code = "device_left"
+    if row.blocker and row.state == "pending" and not command.done:
+        command.code = row.blocker
     if row.is_result_expired:
         command.code = "result_expired"
     if row.result is not None:
@@ -311,6 +315,7 @@ async def send_command(operator: Operator, request: CommandToSend) -> SentComman
     )
     if isinstance(result, NotEnqueued):
         raise AdminError(result.reason, result.detail)
+    deliveries.warn_if_paused(operator, result)
     return SentCommand.of(result)
 
 

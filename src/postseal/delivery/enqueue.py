@@ -157,6 +157,8 @@ class Enqueued(Struct, frozen=True):
     """True for a new delivery to a push destination."""
     project: str = ""
     """Set for a new delivery."""
+    is_paused: bool = False
+    """True for a new delivery to a disabled destination."""
 
 
 class NotEnqueued(Struct, frozen=True):
@@ -373,7 +375,7 @@ class Outbox:
             if is_sender and (problem := describe_reserved(kind, ids.idempotency_key)):
                 raise Refused(Reason.PAYLOAD_INVALID, problem)
             if original:  # A repeat is not validated again, because its kind may have changed.
-                return _result(original, name, ids.idempotency_key)
+                return _describe_existing(original, name, ids.idempotency_key)
             with self.charging_cpu(current_caller.get()):
                 open_delivery(envelope.payload, kinds)
             _require_unused(found)
@@ -406,7 +408,7 @@ class Outbox:
                 traceparent=tracing.current_traceparent(),
             )
             await insert_deliveries(connection, tenant, [row])
-            return _result(row, name, ids.idempotency_key)
+            return _describe_new(row, name, destination)
 
         result = await self.database.transact(insert, tenant=tenant)
         if isinstance(result, Refused):
@@ -527,7 +529,7 @@ class _Batch:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         if existing := self.found.by_key.get((destination.stream, key)):
             if existing.content_hash == content_hash:
-                return _result(existing, request.destination, key)
+                return _describe_existing(existing, request.destination, key)
             detail = "this idempotency key was used for other content"
             return NotEnqueued(delivery, EnqueueCode.IDEMPOTENCY_CONFLICT, detail)
         if delivery in self.found.by_delivery:
@@ -589,7 +591,7 @@ class _Batch:
         destination.pending += 1
         added = Existing(delivery, row.sequence, content_hash, row.event_identity)
         self.found.by_key[row.stream, key] = self.found.by_delivery[delivery] = added
-        return _result(row, request.destination, key)
+        return _describe_new(row, request.destination, destination)
 
     def _is_replacement(self, stream: int, request: DeliveryRequest) -> bool:
         key = request.replace_key
@@ -630,11 +632,14 @@ class _Batch:
         return NotEnqueued(delivery, self.signing_failure, self.signing_advice)
 
 
-def _result(row: DeliveryRow | Existing, destination: str, key: str) -> Enqueued:
-    if isinstance(row, Existing):
-        return Enqueued(row.delivery, destination, key, row.sequence, row.event_identity, row.state, new=False)
-    stored = row.delivery, destination, key, row.sequence, row.event_identity, State.PENDING
-    return Enqueued(*stored, new=True, needs_worker=row.mode == "push", project=row.project)
+def _describe_existing(row: Existing, name: str, key: str) -> Enqueued:
+    return Enqueued(row.delivery, name, key, row.sequence, row.event_identity, row.state, new=False)
+
+
+def _describe_new(row: DeliveryRow, name: str, destination: LockedDestination) -> Enqueued:
+    stored = row.delivery, name, row.idempotency_key, row.sequence, row.event_identity, State.PENDING
+    is_paused = destination.disabled_reason is not None
+    return Enqueued(*stored, new=True, needs_worker=row.mode == "push", project=row.project, is_paused=is_paused)
 
 
 def _check_options(attempt_limit: int | None, expires_at_ms: int | None) -> str | None:

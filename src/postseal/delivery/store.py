@@ -37,7 +37,12 @@ class LockedDestination(Struct, gc=False):
     highest: int
     pending: int
     max_pending: int
-    is_retired: bool = False
+    disabled_reason: str | None = None
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether the destination's device is retired."""
+        return self.disabled_reason == "retired"
 
 
 class Locked(Struct, frozen=True):
@@ -205,7 +210,7 @@ async def lock_destinations(
     skipped = await skip_lost(connection, tenant, behind, timeline) if behind else {}
     destinations = {
         (project, name): LockedDestination(
-            stream, mode, highest + skipped.get(stream, 0), highest - settled[stream], max_pending, reason == "retired"
+            stream, mode, highest + skipped.get(stream, 0), highest - settled[stream], max_pending, reason
         )
         for project, name, stream, mode, highest, max_pending, reason, _ in rows
         if reason != "deleted"
