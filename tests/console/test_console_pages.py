@@ -540,6 +540,15 @@ def test_a_webhook_that_waits_for_retry_after_is_shown_as_paused(site: ConsoleSi
     assert page.find(r'data-label="Next attempt">\s*<time')
 
 
+def test_a_gone_destination_needs_attention_unlike_one_that_an_operator_disabled(site: ConsoleSite, tenant: Tenant):
+    """Regression: any other failing destination hid it, together with its alert."""
+    visitor = site.sign_in()
+    tenant.sql("UPDATE destinations SET disabled_at = now(), disabled_reason = 'gone' WHERE tenant = %s")
+    assert "orders is disabled" in visitor.get(tenant.base + "now").text
+    tenant.sql("UPDATE destinations SET disabled_reason = 'operator' WHERE tenant = %s")
+    assert "orders is disabled" not in visitor.get(tenant.base + "now").text
+
+
 def test_a_webhook_without_a_worker_is_overdue(site: ConsoleSite, tenant: Tenant):
     tenant.sql("DELETE FROM queue WHERE tenant = %s")
     tenant.sql("UPDATE feed_ranges SET appended_at = now() - interval '3 days' WHERE tenant = %s")

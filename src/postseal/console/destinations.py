@@ -5,7 +5,7 @@ from typing import Final, Literal, LiteralString
 from postseal.console import deliveries
 from postseal.console.visit import PAGE_ROWS, NamePrefix, Page, Visit
 from postseal.delivery.deliveries import DestinationName
-from postseal.delivery.destinations import FAILING, PAUSED, SELECT, Destination
+from postseal.delivery.destinations import IN_USE, PAUSED, SELECT, UNHEALTHY, Destination
 from postseal.errors import Reason, Refused
 from postseal.registry.operation import Id, Request
 
@@ -14,7 +14,7 @@ RECENT_DELIVERIES: Final = 10
 # Push destinations have their own index, because they are few among the destinations of a fleet.
 VIEWS: Final[dict[str, LiteralString]] = {
     "push": "d.mode = 'push'",
-    "failing": f"d.mode = 'push' AND d.disabled_at IS NULL AND ({FAILING} OR {PAUSED})",
+    "failing": f"d.mode = 'push' AND {IN_USE} AND ({UNHEALTHY} OR {PAUSED})",
     "disabled": "d.mode = 'push' AND d.disabled_at IS NOT NULL",
     "devices": "d.mode = 'pull'",
 }

@@ -5,7 +5,7 @@ from typing import Final, LiteralString
 
 from msgspec import Struct
 
-from postseal.delivery.destinations import FAILING, UNHEALTHY
+from postseal.delivery.destinations import FAILING, IN_USE, UNHEALTHY
 from postseal.delivery.queue import NEXT_ATTEMPT
 from postseal.fleet import health
 from postseal.fleet.rejected_events import EXPIRED_UNCLAIMED_AT
@@ -126,7 +126,7 @@ SELECT d.project, 'destination/' || d.destination,
            WHEN {FAILING} THEN 'run `postseal dead-letter redrive` or `postseal dead-letter dismiss`'
            ELSE 'send new deliveries for the expired ones' END)
 {PUSH_DESTINATIONS}
-  AND (d.disabled_at IS NULL OR d.disabled_reason = 'gone') AND {UNHEALTHY}
+  AND {IN_USE} AND {UNHEALTHY}
 """
 WEBHOOK_FAILS: LiteralString = """
 SELECT project, 'subscription/' || subscription,
