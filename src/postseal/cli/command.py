@@ -2,7 +2,7 @@
 
 import os
 import pwd
-from collections.abc import Awaitable, Callable, Generator, Iterable
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from inspect import Signature, signature
@@ -19,6 +19,7 @@ from postseal.database.embedded import home_of
 from postseal.database.pool import Database, Part
 from postseal.process import defer_signals, explaining_forced_exit, run_until_signal
 from postseal.settings import Settings, load_settings
+from postseal.wire.envelope import KEYID
 
 T = TypeVar("T")
 TenantName = Annotated[str, Argument(metavar="TENANT", help="The tenant.", show_default=False)]
@@ -94,14 +95,16 @@ def open_session(
     return Session(load_settings(os.environ, config, overrides), as_json)
 
 
-def _require_text(given: Iterable[Any]) -> None:
-    """Reject arguments that are not valid UTF-8."""
-    for value in given:
-        for each in cast("list[Any]", value) if isinstance(value, list) else [value]:
+def _check_arguments(given: dict[str, Any]) -> None:
+    """Reject text that is not valid UTF-8, and a mistyped option that `takes_keyid` has turned into an argument."""
+    for name, value in given.items():
+        for text in map(str, cast("list[Any]", value) if isinstance(value, list) else [value]):
             try:
-                str(each).encode()
+                text.encode()
             except UnicodeEncodeError:
                 raise BadParameter("Arguments must be valid UTF-8.") from None
+            if name == "keyid" and text.startswith("-") and not KEYID.fullmatch(text):
+                raise BadParameter("an argument that begins with a hyphen is neither an option nor a key id")
 
 
 def command(
@@ -118,7 +121,7 @@ def command(
 
         def run(**given: Any) -> None:
             with one_line_errors():
-                _require_text(given.values())
+                _check_arguments(given)
                 logs.configure("error")
                 session = open_session(**{option: given.pop(option) for option in common})
                 function(session, **given)

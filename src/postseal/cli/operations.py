@@ -51,7 +51,6 @@ from postseal.registry.operation import (
     path_parameters,
     render,
 )
-from postseal.wire.envelope import KEYID
 
 Runner = Callable[[AnyOperation, Request], Any]
 Warn = Callable[[str], None]
@@ -311,8 +310,6 @@ def _flag_name(flag: str) -> str:
 
 
 def _request(usage: Usage, given: dict[str, Any]) -> Request:
-    if (keyid := given.get("keyid", "")).startswith("-") and not KEYID.fullmatch(keyid):  # See `takes_keyid`.
-        raise BadParameter("an argument that begins with a hyphen is neither an option nor a key id")
     operation = usage.operation
     values: dict[str, Any] = {}
     for name, field in operation.fields.items():
