@@ -4,6 +4,7 @@ The values of outcomes and reasons are part of the protocol (section 5).
 No message contains a credential, code, key, signature or payload.
 """
 
+import errno
 import math
 import re
 from enum import StrEnum
@@ -22,6 +23,12 @@ TENANT_FENCED: Final = "the tenant is moving, has moved to another cell, is bein
 PARTLY_DONE: Final = "The change may be partly done. Repeating it is safe"
 PORT_IN_USE: Final = "Stop the other program, or choose another port with {option}."
 REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
+
+NO_ROUTE: Final = {
+    *(errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT),
+    *(errno.EINVAL, errno.EACCES),  # Linux reports these for `blackhole` and `prohibit` routes.
+}
+"""The errors of a connection attempt to an address that this machine cannot route."""
 
 
 class Outcome(StrEnum):

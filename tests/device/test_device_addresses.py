@@ -1,5 +1,6 @@
 """The clients of devices and consumers get past broken addresses of the service."""
 
+import errno
 import math
 import re
 import socket
@@ -22,7 +23,7 @@ from postseal.consumer import Commands, Feed, Refused, Unavailable
 from postseal.consumer.transport import Transport
 from postseal.device import Device, Unreachable, failover, http
 from postseal.device.claims import Claims, Download
-from postseal.device.connection import CONNECT_TIMEOUT_S, _is_ready
+from postseal.device.connection import CONNECT_TIMEOUT_S, _choose_error, _is_ready
 from postseal.device.http import HttpClient, Session
 from postseal.errors import RequestLost
 from until import WAIT_LIMIT_S, until
@@ -224,6 +225,12 @@ def test_a_slow_handshake_continues_if_no_other_address_accepts(
         closing(HttpClient(Session(f"https://two.example:{port}"))) as client,
     ):
         assert client.get("/").read(dict[str, int]) == {}
+
+
+@pytest.mark.parametrize("number", [errno.EINVAL, errno.EACCES], ids=["blackhole", "prohibit"])
+def test_a_blocking_route_hides_no_error(number: int):
+    refused = OSError(errno.ECONNREFUSED, "refused")
+    assert _choose_error([OSError(number, "blocked"), refused]) is refused
 
 
 @pytest.mark.parametrize(("is_listening", "cause"), [(False, "refused"), (True, "reset|EOF|Broken pipe")])

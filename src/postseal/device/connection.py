@@ -24,7 +24,7 @@ from urllib.request import getproxies, proxy_bypass
 
 from postseal.client_tls import advise_on_cert_file, create_client_context
 from postseal.device import system
-from postseal.errors import RETRIES, RequestLost, Unreachable
+from postseal.errors import NO_ROUTE, RETRIES, RequestLost, Unreachable
 from postseal.urls import format_proxy_login, split_server_url
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -45,7 +45,6 @@ TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other su
 BROKEN_HANDSHAKES: Final = (ssl.SSLError, ConnectionResetError, BrokenPipeError)
 NOT_TLS_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
 NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
-NO_ROUTE: Final = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 _Targets = dict[str, tuple[socket.AddressFamily, Any]]  # The family and the socket address of each IP address.
 

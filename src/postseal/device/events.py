@@ -199,8 +199,8 @@ class EventWriter:
         if state != "rejected" and sequence > 0:  # A rejected event or a repeat already has a filler.
             self.fill(project, [sequence])
             # A gap would count as a lost event. An acknowledged filler is sent only if the service lacks the sequence.
-            update = "UPDATE events SET state = ?, reason = 'replaced', ended_ms = ? WHERE id = last_insert_rowid()"
             if state == "acknowledged":
+                update = "UPDATE events SET state = ?, reason = 'replaced', ended_ms = ? WHERE id = last_insert_rowid()"
                 self.database.execute(update, [state, ended_ms])
         return True
 

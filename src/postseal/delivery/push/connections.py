@@ -30,14 +30,10 @@ import structlog
 from postseal import names
 from postseal.delivery.push.addresses import alternate_families
 from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
-from postseal.errors import StartupError
+from postseal.errors import NO_ROUTE, StartupError
 from postseal.limits import Cache, read_in_slice
 from postseal.urls import format_proxy_login, split_server_url
 
-NO_ROUTE = {
-    *(errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT),
-    *(errno.EINVAL, errno.EACCES),  # Linux reports these for `blackhole` and `prohibit` routes.
-}
 MAX_HEAD_BYTES = 32_768
 MAX_BODY_BYTES = 65_536
 MAX_VALUE_BYTES = 1_024

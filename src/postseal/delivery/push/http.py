@@ -40,6 +40,7 @@ from postseal.delivery.push.connections import (
     ResponseTooLarge,
 )
 from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
+from postseal.errors import NO_ROUTE
 from postseal.limits import paused
 from postseal.logs import Throttle, cause_of
 from postseal.process import OUT_OF_RESOURCES
@@ -399,7 +400,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             return AttemptResult(Code.TLS_FAILED, ours=is_ours and not sent, advice=advice)
         case ResponseTooLarge():
             return AttemptResult(Code.ANSWER_TOO_LARGE)
-        case OSError() if error.errno in connections.NO_ROUTE:
+        case OSError() if error.errno in NO_ROUTE:
             advice = "This machine has no route to the receiver. Check the URL and the network, or set egress_proxy."
             return AttemptResult(failed, ours=not sent, advice=advice)
         case OSError() if error.errno not in OUT_OF_RESOURCES:
