@@ -11,6 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 from psycopg import errors
+from structlog.testing import capture_logs
 
 from fleet import as_owner
 from own_server import own_server
@@ -19,7 +20,7 @@ from postseal.database.access import Access
 from postseal.database.exchange import Call, Statement, exchange
 from postseal.database.pool import Connection, Database, Part, connect
 from postseal.database.transaction import ROLLBACK, in_one_exchange, read_rows
-from postseal.errors import DatabaseBusy
+from postseal.errors import DatabaseBusy, Unavailable
 from until import until, until_async
 
 pytestmark = pytest.mark.anyio
@@ -260,6 +261,20 @@ async def test_a_pool_works_after_a_failed_call(shared_access: Access):
                 lambda connection: in_one_exchange(connection, [on(DIVIDE, 1)]), tenant=None
             )
             assert answer.rows == [(1,)]
+
+
+@pytest.mark.parametrize("is_pipelined", [True, False])
+async def test_the_log_says_why_the_server_ended_a_session(shared_access: Access, *, is_pipelined: bool):
+    """Regression: PgBouncer's `query_timeout` looked like a network fault."""
+
+    async def end(connection: Connection) -> None:
+        query = "SELECT pg_terminate_backend(pg_backend_pid())"
+        await (exchange(connection, [Statement(query)()]) if is_pipelined else connection.execute(query))
+
+    async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database:
+        with capture_logs() as lines, pytest.raises(Unavailable):
+            await database.transact(end, tenant=None)
+    assert ["due to administrator command" in line["why"] for line in lines] == [True]
 
 
 async def test_a_read_is_repeated_after_a_lost_connection_but_not_after_a_timeout(shared_access: Access):

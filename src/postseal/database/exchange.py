@@ -24,6 +24,9 @@ Connection: TypeAlias = psycopg.AsyncConnection[TupleRow]
 _prepared: WeakKeyDictionary[Connection, set[bytes]] = WeakKeyDictionary()
 """The names of the statements that `exchange` has prepared on each connection."""
 
+SESSION_ENDED: Final = ("08", "25P03", "25P04", "57P")
+"""SQLSTATE prefixes with which a server or a pooler ends a session. Their messages quote no row."""
+
 _SUCCESS: Final = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
 _EXPECTED: Final = (*_SUCCESS, ExecStatus.FATAL_ERROR, ExecStatus.PIPELINE_ABORTED)
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s")
@@ -102,7 +105,15 @@ async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result
             pgconn.send_query_prepared(statement.name, values, formats, Format.BINARY)
         preparing.append(None)
     pgconn.pipeline_sync()
-    results = await _read_results(pgconn)
+    results: list[PGresult] = []
+    try:
+        await _read_results(pgconn, results)
+    except psycopg.OperationalError:
+        # The new error has no SQLSTATE, because the outcome of a commit is still unknown.
+        for error in (errors.error_from_result(each) for each in results if each.status == ExecStatus.FATAL_ERROR):
+            if (error.sqlstate or "").startswith(SESSION_ENDED):
+                raise psycopg.OperationalError(f"the server ended the session: {error.diag.message_primary}") from None
+        raise
     pgconn.exit_pipeline_mode()
     for index, result in enumerate(results):
         if result.status not in _SUCCESS:
@@ -122,12 +133,11 @@ async def probe_locks(connection: Connection, query: Call) -> list[tuple[Any, ..
     return result.rows
 
 
-async def _read_results(pgconn: PGconn) -> list[PGresult]:
-    """Flush the pipeline and read all its results without blocking the event loop."""
+async def _read_results(pgconn: PGconn, results: list[PGresult]) -> None:
+    """Flush the pipeline and append its results to `results`, without blocking the event loop."""
     while pgconn.flush():  # The send buffer is full, and the server may be blocked until we read.
         await _until_ready(pgconn.socket)
         pgconn.consume_input()
-    results: list[PGresult] = []
     ended = False
     while True:
         while pgconn.is_busy():
@@ -140,7 +150,7 @@ async def _read_results(pgconn: PGconn) -> list[PGresult]:
                 await _read_more(pgconn)
             ended = True
         elif result.status == ExecStatus.PIPELINE_SYNC:
-            return results
+            return
         elif result.status in _EXPECTED:
             ended = False
             results.append(result)

@@ -21,6 +21,7 @@ from psycopg_pool import AsyncConnectionPool, PoolTimeout
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
+from postseal.database.exchange import SESSION_ENDED
 from postseal.database.session import NotConnected, Session, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
@@ -388,7 +389,8 @@ class Database:
 
     def _log_failure(self, error: psycopg.Error, kind: str) -> None:
         # Without an SQLSTATE the message is from libpq or the pool, and quotes no row.
-        why = first_line(error) if isinstance(error, psycopg.OperationalError) and not error.sqlstate else None
+        is_from_client = isinstance(error, psycopg.OperationalError) and not error.sqlstate
+        why = first_line(error) if is_from_client or (error.sqlstate or "").startswith(SESSION_ENDED) else None
         if isinstance(error, PoolTimeout):
             why = self.connect_failure or why
         cause = {"error": type(error).__name__, "sqlstate": error.sqlstate, "why": why}
