@@ -152,6 +152,26 @@ def test_a_handler_that_returns_while_the_home_is_absent_is_no_crash(plane: Plan
     assert "handler_died" not in problems(device).values()
 
 
+def test_an_empty_mount_point_does_not_swallow_a_result(plane: Plane, home: Path, device: Device):
+    away = home.with_name("away")
+
+    def unmount(_command: Command) -> dict[str, int]:
+        home.rename(away)
+        home.mkdir(0o700)
+        return {"answer": 42}
+
+    plane.deliver("sensor")
+    for _ in range(2):
+        with suppress(HomeUnusable):
+            device.receive(unmount)
+    home.rename(home.with_name("hidden"))
+    away.rename(home)
+    device.receive(print)
+    device.sync()
+    assert [each["data"]["value"] for each in plane.retained("sensor").values()] == [{"answer": 42}]
+    assert problems(device) == {}
+
+
 def test_an_orphaned_program_is_a_condition_only_while_it_has_its_lock(device: Device):
     with FileLock(device._home.program_lock("apollo")).hold(0, 0):
         device._workers.receiver._find_orphans()

@@ -67,7 +67,7 @@ class Watcher:
     def resume(self) -> None:
         """Load the crashes of earlier receivers. Call this after taking the `receiving` lock."""
         self.running.clear()  # A forked child inherits this set, but not the handlers.
-        while self._leftovers:
+        while self._leftovers and not self._home.is_absent():
             _remove_marker(self._leftovers.pop())
         with suppress(OSError):
             for marker, attempt in _find_markers(self._home).items():

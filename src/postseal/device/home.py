@@ -265,6 +265,12 @@ class Home:
         except OSError as error:
             raise file_error(self.root, "read", error) from None
 
+    def is_absent(self) -> bool:
+        """Whether an enrolled home's files are gone. Its disk may return, and hide what was written meanwhile."""
+        with suppress(HomeUnusable):
+            return self.is_new()
+        return False
+
     def is_read_only(self) -> bool:
         """Whether the directory's disk is known to be read-only."""
         return system.is_read_only(self.root)

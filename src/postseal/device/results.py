@@ -173,6 +173,8 @@ def _arrange(before: bytes, results: list[Result]) -> bytearray | None:
 
 def write_waiting(home: Home, results: list[Result], projects: int = 0) -> bool:
     """Replace the waiting results. Return whether at least the substitute of each is on disk."""
+    if home.is_absent():
+        return False
     with suppress(OSError), os.fdopen(open_private(home.results), "r+b") as file:
         missing = RESULTS_BYTES + (SPARE_SLOTS + projects) * SLOT_BYTES - os.lseek(file.fileno(), 0, os.SEEK_END)
         with suppress(OSError):  # On a full disk, the results use the space that the file already has.
