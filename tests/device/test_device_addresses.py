@@ -7,7 +7,7 @@ import socket
 import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -225,6 +225,37 @@ def test_a_slow_handshake_continues_if_no_other_address_accepts(
         closing(HttpClient(Session(f"https://two.example:{port}"))) as client,
     ):
         assert client.get("/").read(dict[str, int]) == {}
+
+
+@pytest.mark.parametrize(
+    ("scheme", "number", "is_used"),
+    [("https", socket.EAI_AGAIN, True), ("https", socket.EAI_NONAME, False), ("http", socket.EAI_AGAIN, False)],
+)
+def test_the_last_address_is_used_over_tls_while_the_name_servers_fail(
+    two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, scheme: str, number: int, *, is_used: bool
+):
+    resolve = socket.getaddrinfo
+
+    def fail(host: str, *arguments: Any, **options: Any) -> list[Any]:
+        if host == "two.example":
+            raise socket.gaierror(number, "the lookup failed")
+        return resolve(host, *arguments, **options)
+
+    def respond(plain: socket.socket) -> None:
+        with two_addresses.wrap_socket(plain, server_side=True) if scheme == "https" else plain as sock:
+            responding(answer("200 OK", b"{}"))(sock)
+
+    def get() -> None:
+        with closing(HttpClient(Session(f"{scheme}://two.example:{port}"))) as client:
+            client.get("/")
+
+    with listening(respond) as port:
+        get()
+        monkeypatch.setattr(socket, "getaddrinfo", fail)
+        with nullcontext() if is_used else pytest.raises(Unreachable, match="the lookup failed"):
+            get()
+    with pytest.raises(Unreachable, match="the lookup failed"):
+        get()
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EACCES], ids=["blackhole", "prohibit"])

@@ -324,9 +324,7 @@ class Connection:
     def _open_socket(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
         """Connect to the first address that accepts, and that completes the TLS handshake if there is a `context`."""
         with self._connecting():
-            infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            # Unlike the plain address, the numeric name includes an IPv6 scope.
-            found = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
+            found, errors = _look_up(host, port, may_be_stale=context is not None)
             is_first = not self.addresses
             self.addresses = deque(dict.fromkeys(each for each in [*self.addresses, *found] if each in found))
             if is_first:
@@ -335,10 +333,10 @@ class Connection:
             # The first connection races the addresses, because a short process may end before one address times out.
             # Later connections do not race, or a fast but faulty server could win every time.
             raced = None
-            if is_first and len(found) > 1 and self.preferred not in found:
+            if is_first and len(found) > 1 and self.preferred not in found and not errors:
                 winner, raced = _race(found)
                 self.prefer(winner)
-        last_tried, errors = self.addresses[-1], list[OSError]()  # The race's losers are tried after its winner.
+        last_tried = self.addresses[-1]  # The race's losers are tried after its winner.
         while True:
             index = order.index(self.addresses[0])
             self.skipped, later = order[:index], {each: found[each] for each in order[index + 1 :]}
@@ -448,6 +446,23 @@ class Connection:
 
 
 _handshakes: Final = list[_Handshake]()  # Oldest first.
+_last_lookups: Final = dict[tuple[str, int], _Targets]()
+
+
+def _look_up(host: str, port: int, *, may_be_stale: bool) -> tuple[_Targets, list[OSError]]:
+    """Return a host's addresses. If the name servers fail, this may return the previous addresses with that error.
+
+    A stale address (RFC 8767) may belong to a stranger by now, so it is safe only with TLS.
+    """
+    try:
+        infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except socket.gaierror as error:
+        if may_be_stale and error.errno == socket.EAI_AGAIN and (host, port) in _last_lookups:
+            return _last_lookups[host, port], [error]
+        raise
+    # Unlike the plain address, the numeric name includes an IPv6 scope.
+    found = _last_lookups[host, port] = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
+    return found, []
 
 
 def _race(targets: _Targets) -> tuple[str, socket.socket]:
