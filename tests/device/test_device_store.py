@@ -13,10 +13,11 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from plane import Opened, Plane, beat, open_store, program, run_program, send
+from plane import Opened, Plane, beat, open_store, pending, program, run_program, send
 
 from postseal.device import Device, Event, HomeUnusable, NotEnrolled
 from postseal.device.database import create
+from postseal.device.system import child_options
 from until import WAIT_LIMIT_S, until
 
 
@@ -46,6 +47,24 @@ def test_unmounted_disk_is_reported_and_the_device_recovers(home: Path, opened: 
     send(device, 3)
     assert [entry.data["uptimeMs"] for entry in device.outbox.entries("pending")] == [1, 3]
     assert device.status().conditions == []
+
+
+def test_a_deleted_wal_is_saved_while_other_connections_are_open(home: Path, opened: Opened):
+    first, second = opened(home), opened(home)
+    send(first, 1, 2, 3)
+    (home / "device.db-wal").unlink()
+    send(first, 4)
+    first.close()
+    send(second, 5)
+    assert (pending(second), second.status().conditions) == ([1, 2, 3, 4, 5], [])
+
+
+def test_starting_a_program_keeps_the_wal(home: Path, device: Device):
+    """Regression: another program took the WAL's space on a full disk, so no result could be stored."""
+    send(device, 1)
+    with child_options(home / "program.apollo") as options:
+        subprocess.run(["/bin/true"], check=True, **options)
+    assert (home / "device.db-wal").exists()
 
 
 def test_unenrolled_home_is_reported_and_no_file_is_created(tmp_path: Path):

@@ -172,6 +172,8 @@ class Store:
     @staticmethod
     def before_fork() -> None:
         """Close all connections. A child that inherited one would write to a WAL that the parent deletes."""
+        if system.is_starting_program():  # Closing deletes the WAL, and a full disk may not give its space back.
+            return
         system.hold_during_fork(_stores_lock)
         for self in _stores:
             self._rescue_wal()
@@ -590,6 +592,7 @@ class Store:
         with self._lock, translate_disk_errors(self._file), translate_errors(self._file):
             self._require_usable()
             if self._connection is not None and self._is_replaced():
+                self._save_deleted_wal(self._connection)
                 self._disconnect()  # Writes to the old files would be lost.
             if self._has_lost_wal_index():
                 raise Damaged(self.inode)
@@ -660,6 +663,15 @@ class Store:
 
     def _is_replaced(self) -> bool:
         return (_inode(self._file), _inode(self._wal)) != (self.inode, self._wal_inode)
+
+    def _save_deleted_wal(self, connection: sqlite3.Connection) -> None:
+        """Copy a deleted WAL into the database. Closing does that only if no other process is connected.
+
+        Once a new WAL exists, the shared WAL index may describe that file instead, so copying would cause damage.
+        """
+        if (_inode(self._file), _inode(self._wal)) == (self.inode, None) and not self._has_lost_wal_index():
+            with suppress(sqlite3.DatabaseError):  # The next connection notices a loss.
+                connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def _has_lost_wal_index(self) -> bool:
         """After the WAL index is deleted, this connection misses the commits of other processes."""

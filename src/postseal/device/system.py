@@ -309,9 +309,16 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
                 os.write(descriptor, b"%d 0" % os.getpid())  # The format of `FileLock`.
 
     try:
+        thread_state()["is_starting_program"] = True
         yield {"process_group": 0, "pass_fds": [descriptor], "preexec_fn": lock}
     finally:
+        thread_state()["is_starting_program"] = False
         os.close(descriptor)
+
+
+def is_starting_program() -> bool:
+    """Whether this thread is inside `child_options`. Its fork runs the fork hooks, although an exec follows at once."""
+    return thread_state().get("is_starting_program", False)
 
 
 def find_overdue_child(lock_file: Path, limit_s: float) -> int:
@@ -485,6 +492,17 @@ def find_write_errno(folder: Path) -> int | None:
         except OSError as error:
             return error.errno
     return None
+
+
+def lacks_descriptors(count: int) -> bool:
+    """Whether this process's limit keeps it from opening `count` more files."""
+    try:
+        with ExitStack() as opened:
+            for _ in range(count):
+                opened.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+    except OSError as error:
+        return error.errno == errno.EMFILE
+    return False
 
 
 def refuses_locks(folder: Path) -> bool:
