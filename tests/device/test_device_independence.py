@@ -592,3 +592,28 @@ except DeviceError as error:
 
 def test_connecting_without_descriptors_names_the_limit(home: Path):
     assert "ulimit -n" in run_program(home, WITHOUT_DESCRIPTORS)
+
+
+WITH_FEW_DESCRIPTORS = """
+import contextlib, resource
+with Device(home) as device:
+    send(device, 0, project="apollo")
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+taken = []
+with contextlib.suppress(OSError):
+    while True:
+        taken.append(os.dup(1))
+for number in range(8):
+    try:
+        with Device(home) as device:
+            send(device, number, project="apollo")
+    except HomeUnusable as error:
+        print(error.advice)
+    os.close(taken.pop())
+"""
+
+
+def test_every_step_of_a_send_names_the_descriptor_limit(home: Path):
+    """Regression: the advice was to mount the disk, or to ask for a new code."""
+    [advice] = set(run_program(home, WITH_FEW_DESCRIPTORS).splitlines())
+    assert "ulimit -n" in advice

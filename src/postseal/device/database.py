@@ -20,6 +20,7 @@ from postseal.private_files import exists, open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
 VERSION: Final = 8  # Change it only together with SCHEMA: another version with this schema counts as damage.
+CONNECT_DESCRIPTORS: Final = 5  # Connecting briefly opens the database and its WAL twice, and the WAL index once.
 BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
@@ -288,6 +289,8 @@ def database_error(file: Path, code: int) -> HomeUnusable:
     if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY) and not system.is_read_only(file.parent):
         if system.find_write_errno(file.parent) == errno.EIO:
             return file_error(file, "used", OSError(errno.EIO, os.strerror(errno.EIO)))
+        if system.lacks_descriptors(CONNECT_DESCRIPTORS):
+            return file_error(file, "opened", OSError(errno.EMFILE, os.strerror(errno.EMFILE)))
         sidecars = (Path(f"{file}{suffix}") for suffix in repair.SIDECARS)
         for path in (file, *filter(os.path.exists, sidecars)):
             if not os.access(path, os.R_OK | os.W_OK):

@@ -4,6 +4,7 @@ A new key or credential is stored before the service learns of it. If the respon
 """
 
 import base64
+import errno
 import os
 import sys
 import threading
@@ -19,7 +20,16 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error, read_file, reraise_interrupt, stamp
+from postseal.device.home import (
+    DISK_ADVICE,
+    OWNER_ADVICE,
+    Home,
+    IdentityChanged,
+    file_error,
+    read_file,
+    reraise_interrupt,
+    stamp,
+)
 from postseal.device.http import FIRST_EXTENDED_STEP, NEW_CODE, HttpClient, Session
 from postseal.device.logs import log
 from postseal.device.repair import Row, select_all
@@ -163,7 +173,8 @@ class KeyStore:
             raise KeyUnreadable(f"the private key {source} is not used: {error}", advice) from None
         except OSError as error:
             reraise_interrupt(error)
-            advice = OWNER_ADVICE if isinstance(error, PermissionError) else None  # The key may be intact.
+            may_be_intact = isinstance(error, PermissionError) or error.errno == errno.EMFILE
+            advice = DISK_ADVICE.get(error.errno or errno.EACCES) if may_be_intact else None
             failure = KeyUnusable if isinstance(error, FileNotFoundError) else KeyUnreadable
             raise failure(f"the private key {source} cannot be read: {error.strerror}", advice) from None
         except ValueError:
