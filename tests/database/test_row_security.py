@@ -1,8 +1,12 @@
 """Row-level security on a table other than `intents` causes an error. A hidden row must never look absent."""
 
+import asyncio
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 from psycopg.errors import InsufficientPrivilege
@@ -12,8 +16,8 @@ from databases import empty_database
 from fleet import as_owner, enrol
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.exchange import Statement, exchange
-from postseal.database.migrate import restore_grants
-from postseal.database.pool import Part, connect
+from postseal.database.migrate import MISSING_GRANT, compare_grants, restore_grants
+from postseal.database.pool import Database, Part, connect
 from postseal.database.transaction import in_one_exchange, in_transaction
 from postseal.delivery.sweep import delete_expired
 from postseal.ingest.store import BEGIN_GROUP
@@ -73,13 +77,44 @@ def test_an_application_cannot_insert_while_the_fences_are_hidden(access: Access
             connection.execute(*new_intent().psycopg())
 
 
-def test_an_owner_without_superuser_repairs_forced_security(access: Access, tmp_path: Path) -> None:
+@contextmanager
+def deployed(access: Access, tmp_path: Path) -> Generator[tuple[Access, psycopg.Connection]]:
+    """Yield a database that an ordinary login has migrated, and a superuser's connection to it."""
     with empty_database(access, tmp_path / "roles.pgpass") as empty, as_owner(empty) as superuser:
         login = f"{empty.prefix}_deploy"
         superuser.execute(f"CREATE ROLE {login} LOGIN CREATEROLE PASSWORD 'secret'".encode())
         superuser.execute(f"ALTER DATABASE {superuser.info.dbname} OWNER TO {login}".encode())
         deploy = replace(empty, owner=make_conninfo(empty.owner, user=login, password="secret"), disk=None)
         deploy.migrate()
+        yield deploy, superuser
+
+
+@pytest.mark.parametrize(
+    "revoked", ["ALL ON ALL TABLES IN SCHEMA postseal", "UPDATE ON tenants", "ALL ON SCHEMA postseal"]
+)
+def test_privileges_revoked_from_the_owner_are_reported_and_restored(
+    access: Access, tmp_path: Path, revoked: str
+) -> None:
+    """Regression: foreign keys failed, while `/readyz`, `verify` and `migrate` saw no fault."""
+
+    async def compare() -> list[str]:
+        async with Database(deploy.of(Part.INGEST), prepare=False) as database:
+            return await database.transact(compare_grants, tenant=None)
+
+    with deployed(access, tmp_path) as (deploy, superuser):
+        superuser.execute(f"REVOKE UPDATE, DELETE ON audit_events FROM {deploy.prefix}_owner".encode())
+        assert asyncio.run(compare()) == []
+        superuser.execute(f"REVOKE {revoked} FROM {deploy.prefix}_owner".encode())
+        assert asyncio.run(compare())[0].startswith(MISSING_GRANT)
+        deploy.migrate()
+        with connect_at_startup(deploy.owner) as owner:
+            restore_grants(owner, deploy.prefix)
+        assert asyncio.run(compare()) == []
+        superuser.execute("INSERT INTO tenants VALUES ('acme'); INSERT INTO projects VALUES ('acme', 'apollo')")
+
+
+def test_an_owner_without_superuser_repairs_forced_security(access: Access, tmp_path: Path) -> None:
+    with deployed(access, tmp_path) as (deploy, superuser):
         for table in ("holds", "schema_migrations"):
             superuser.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY".encode())
         with connect_at_startup(deploy.owner) as owner:

@@ -7,12 +7,12 @@ Migrations are numbered SQL files. They only go forward, and each runs in one tr
 import re
 import secrets
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import LiteralString
+from typing import LiteralString, cast
 
 import psycopg
 from psycopg import sql
@@ -171,9 +171,8 @@ def migrate(
     """
     _require_utf8(connection)
     with _migration_lock(connection):
-        if has_own_schema(connection, prefix) and connection.execute(FIND_HIDDEN_VERSION).rowcount:
-            # The version must be readable. `restore_grants` repairs the other tables.
-            connection.execute("ALTER TABLE postseal.schema_migrations NO FORCE ROW LEVEL SECURITY")
+        if has_own_schema(connection, prefix):
+            _make_version_readable(connection, prefix)
         todo = pending(connection, prefix)
         try:
             _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
@@ -195,6 +194,14 @@ def migrate(
         for migration in todo:
             _apply(connection, migration, prefix)
     return todo
+
+
+def _make_version_readable(connection: psycopg.Connection, prefix: str) -> None:
+    """Repair the access to `schema_migrations`. `restore_grants` repairs the other tables after the migrations."""
+    needed = ("schema postseal", "table postseal.schema_migrations")
+    _grant_to_owner(connection, prefix, [each for each in _find_denied_to_owner(connection) if each in needed])
+    if connection.execute(FIND_HIDDEN_VERSION).rowcount:
+        connection.execute("ALTER TABLE postseal.schema_migrations NO FORCE ROW LEVEL SECURITY")
 
 
 # A login gets the ADMIN OPTION for a role that it creates, but pg_upgrade from version 15 does not add the option.
@@ -423,6 +430,30 @@ WHERE n.nspname = 'postseal' AND c.relkind IN ('r', 'p', 'v', 'm', 'S') AND c.re
 """
 
 
+# Foreign keys, views and some functions run with the owner's privileges, and a foreign key's row lock needs UPDATE.
+# Other privileges are not checked: protecting the audit log from its owner, for example, breaks no request.
+DENIED_TO_OWNER: LiteralString = """
+SELECT 'schema postseal' FROM pg_namespace
+WHERE nspname = 'postseal' AND NOT has_schema_privilege(nspowner, oid, 'USAGE')
+UNION ALL
+SELECT 'table postseal.' || relname FROM pg_class c
+WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND NOT (
+    has_table_privilege(relowner, oid, 'SELECT')
+    AND (has_table_privilege(relowner, oid, 'UPDATE') OR NOT EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid))
+)
+ORDER BY 1
+"""
+
+
+def _find_denied_to_owner(connection: psycopg.Connection) -> list[str]:
+    return [target for (target,) in connection.execute(DENIED_TO_OWNER, _listed_tables())]
+
+
+def _grant_to_owner(connection: psycopg.Connection, prefix: str, targets: Iterable[str]) -> None:
+    for target in targets:
+        _execute(connection, cast("LiteralString", f"GRANT ALL ON {target} TO {{}}"), f"{prefix}_owner")
+
+
 # Roles that can exceed their grants, such as superusers and members of other roles.
 OVERPRIVILEGED: LiteralString = """
 SELECT r.rolname FROM pg_roles r
@@ -534,7 +565,9 @@ async def compare_grants(connection: Connection) -> list[str]:
     roles = {"groups": [owner, f"{prefix}_enqueue"], "logins": [f"{prefix}_{part}" for part in Part]}
     overprivileged = await connection.execute(OVERPRIVILEGED, roles)
     hidden = await (await connection.execute(RESTRICTED, _listed_tables())).fetchall()
+    denied = await (await connection.execute(DENIED_TO_OWNER, _listed_tables())).fetchall()
     return [
+        *(f"{MISSING_GRANT}{target}: {owner} ALL" for (target,) in denied),
         *(f"{MISSING_GRANT}the rows of table {table}, which row-level security hides" for table, _ in hidden),
         *(f"unexpected grant: {grant}" for grant in sorted(actual - expected)),
         *(f"{MISSING_GRANT}{grant}" for grant in sorted(expected - actual)),
@@ -565,10 +598,12 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
                     f"postseal cannot work with the policy {policy} on table {table}. Use a view to restrict the"
                     " policy's roles, drop the policy, and run `postseal migrate` again."
                 )
-        if not (missing or hidden) or is_dry_run:
-            return len(missing) + len(hidden)
+        denied = _find_denied_to_owner(connection)
+        if not (repairs := len(missing) + len(hidden) + len(denied)) or is_dry_run:
+            return repairs
         _execute(connection, "SET LOCAL ROLE {}", f"{prefix}_owner")
         connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
+        _grant_to_owner(connection, prefix, denied)
         # Without the revocations, the grant on the schema would let every application call all functions.
         connection.execute("".join(re.findall(r"(?:GRANT|REVOKE) [^;]+;", text)).encode())
         for statement, policy, table in re.findall(r"(CREATE POLICY (\w+) ON (\w+) [^;]+)", text):
@@ -582,7 +617,7 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
                 _execute(connection, "ALTER TABLE {} DISABLE ROW LEVEL SECURITY", table)
         if remaining := find_missing():
             raise StartupError(f"Cannot restore the grant on {min(remaining)}. Check that {prefix}_owner owns it.")
-    return len(missing) + len(hidden)
+    return repairs
 
 
 SETTINGS_OFF: LiteralString = """
