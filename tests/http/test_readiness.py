@@ -71,6 +71,7 @@ def test_a_lock_that_blocks_requests_fails_readiness_until_it_ends(site: Site, m
             "LOCK fences",  # Requests only read this table.
             "ALTER INDEX audit_events_pkey SET TABLESPACE pg_default",
             "ALTER SEQUENCE stream_ids CACHE 1",
+            "ALTER VIEW delivery_expiries RESET (security_barrier)",
         ):
             with capture_logs() as logged:
                 with owner.transaction(), monkeypatch.context() as patched:

@@ -372,7 +372,7 @@ BEGIN
     FOR used, is_written IN
         SELECT oid, has_table_privilege(oid, 'INSERT, DELETE')
         FROM pg_class
-        WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r'
+        WHERE relnamespace = 'postseal'::regnamespace AND relkind IN ('r', 'v')
           AND has_table_privilege(oid, 'SELECT, INSERT, DELETE')
     LOOP
         BEGIN
