@@ -284,6 +284,16 @@ def send(cli: Cli, url: str, tenant: str, shared_access: Access, keys: Path) -> 
     return "command", "send", tenant, "apollo", "d1", "acknowledgement", data
 
 
+def test_revoking_a_signing_key_remotely_says_where_to_do_it(
+    remote: Cli, tenant: str, shared_access: Access, keys: Path
+) -> None:
+    signing_key(shared_access, keys, tenant)
+    with as_owner(shared_access) as owner:
+        [[keyid]] = owner.execute("SELECT keyid FROM signing_keys WHERE tenant = %s", [tenant])
+    ran = remote("key", "revoke", tenant, keyid)
+    assert (ran.code, "on the server, without --url" in ran.err) == (1, True)
+
+
 def test_sending_to_a_disabled_destination_warns(remote: Cli, tenant: str, send: tuple[str, ...]) -> None:
     assert remote(*send).err == ""
     assert remote("destination", "disable", tenant, "apollo", "d1").code == 0

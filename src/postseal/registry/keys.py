@@ -436,8 +436,11 @@ async def remove_key(operator: Operator, request: KeyName) -> None:
 
 
 async def _require_key(operator: Operator, keyid: str) -> StoredKey:
-    for among in (SIGNING_KEYS, DEVICE_KEYS) if operator.is_local else (DEVICE_KEYS,):
+    for among in (SIGNING_KEYS, DEVICE_KEYS) if operator.is_local else (DEVICE_KEYS, SIGNING_KEYS):
         if found := await select(operator.connection, among + BY_ID, operator.tenant, keyid=keyid):
+            if found[0].device is None and not operator.is_local:  # The tenant's key set is no secret.
+                advice = "run the command on the server, without --url"
+                raise AdminError(Reason.NOT_FOUND, f"a signing key needs direct access to the database: {advice}")
             return found[0]
     operator.require_any(())  # Over HTTP, a missing key gives the same error as another project's.
     raise AdminError(Reason.NOT_FOUND, f"tenant {operator.tenant!r} has no such key: see `postseal key list`")
