@@ -23,7 +23,7 @@ from postseal.consumer import Commands, Feed, Refused, Unavailable
 from postseal.consumer.transport import Transport
 from postseal.device import Device, Unreachable, failover, http
 from postseal.device.claims import Claims, Download
-from postseal.device.connection import CONNECT_TIMEOUT_S, _choose_error, _is_ready
+from postseal.device.connection import CONNECT_TIMEOUT_S, _choose_error, _is_ready, _look_up
 from postseal.device.http import HttpClient, Session
 from postseal.errors import RequestLost
 from until import WAIT_LIMIT_S, until
@@ -256,6 +256,16 @@ def test_the_last_address_is_used_over_tls_while_the_name_servers_fail(
             get()
     with pytest.raises(Unreachable, match="the lookup failed"):
         get()
+
+
+def test_a_hanging_lookup_does_not_hold_up_a_known_address(monkeypatch: pytest.MonkeyPatch):
+    known, _ = _look_up("localhost", 9, may_be_stale=True)
+    has_ended = threading.Event()
+    monkeypatch.setattr("postseal.device.connection.STALE_AFTER_S", 0.0)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: has_ended.wait(WAIT_LIMIT_S) and None)
+    found, [error] = _look_up("localhost", 9, may_be_stale=True)
+    has_ended.set()
+    assert (found, error.errno) == (known, socket.EAI_AGAIN)
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EACCES], ids=["blackhole", "prohibit"])

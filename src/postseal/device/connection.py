@@ -29,6 +29,7 @@ from postseal.urls import format_proxy_login, split_server_url
 
 CONNECT_TIMEOUT_S: Final = 10.0
 NEXT_ADDRESS_S: Final = 0.25  # How long one address has in a race before the next one is tried as well.
+STALE_AFTER_S: Final = 5.0  # A slower lookup continues in the background, while the previous addresses are tried.
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
 MAX_IDLE_S: Final = 15.0  # A NAT may silently forget a connection that has been idle for longer.
 LIMITED_REUSE_S: Final = 600.0  # How long connections carry fewer requests after a reused one has timed out.
@@ -454,15 +455,22 @@ def _look_up(host: str, port: int, *, may_be_stale: bool) -> tuple[_Targets, lis
 
     A stale address (RFC 8767) may belong to a stranger by now, so it is safe only with TLS.
     """
-    try:
+
+    def ask() -> _Targets:
         infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        # Unlike the plain address, the numeric name includes an IPv6 scope.
+        _last_lookups[host, port] = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
+        return _last_lookups[host, port]
+
+    if not (may_be_stale and (host, port) in _last_lookups):
+        return ask(), []
+    try:
+        late = socket.gaierror(socket.EAI_AGAIN, "the name servers do not answer")
+        return system.call_within(STALE_AFTER_S, ask, late), []
     except socket.gaierror as error:
-        if may_be_stale and error.errno == socket.EAI_AGAIN and (host, port) in _last_lookups:
-            return _last_lookups[host, port], [error]
-        raise
-    # Unlike the plain address, the numeric name includes an IPv6 scope.
-    found = _last_lookups[host, port] = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
-    return found, []
+        if error.errno != socket.EAI_AGAIN:
+            raise
+        return _last_lookups[host, port], [error]
 
 
 def _race(targets: _Targets) -> tuple[str, socket.socket]:
