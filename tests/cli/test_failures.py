@@ -370,6 +370,7 @@ def test_a_move_does_not_silently_lose_libpq_variables(
     monkeypatch.setenv("PGSSLMODE", "verify-full")
     monkeypatch.setenv("PGPASSWORD", CANARY)
     monkeypatch.delenv("POSTSEAL_DATABASE_URL", raising=False)
+    monkeypatch.delenv("POSTSEAL_DATA_DIR")
     files = {option: tmp_path / option for option in ("--config", "--to")}
     for option, file in files.items():
         url = "" if option == embedded else 'database_url = "postgresql://127.0.0.1:1/d"'
@@ -377,3 +378,42 @@ def test_a_move_does_not_silently_lose_libpq_variables(
     why = cli("tenant", "move", "acme", "--config", files["--config"], "--to", files["--to"]).why
     assert "PGPASSWORD, PGSSLMODE" in why
     assert CANARY not in why
+
+
+@pytest.mark.parametrize(
+    ("name", "in_file", "in_environment", "message"),
+    [
+        ("database_url", "postgresql://old/d", f"postgresql://u:{CANARY}@new/d", "name different databases"),
+        ("data_dir", "/old", "/new", "name different databases"),
+        (
+            "database_url",
+            "postgresql://db/d",
+            f"postgresql://u:{CANARY}@db:5432/d",
+            "from the database (host=db dbname=d)",
+        ),
+    ],
+)
+def test_a_variable_does_not_redirect_a_command_that_names_its_cell(
+    cli: Cli,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    *,
+    name: str,
+    in_file: str,
+    in_environment: str,
+    message: str,
+) -> None:
+    """Regression: the cleanup of a tenant's old cell deleted the tenant in its new cell."""
+    monkeypatch.delenv("POSTSEAL_DATABASE_URL", raising=False)
+    monkeypatch.setenv(f"POSTSEAL_{name.upper()}", in_environment)
+    (file := tmp_path / "old.toml").write_text(f'{name} = "{in_file}"')
+    ran = cli("tenant", "delete", "acme", "--reason", "moved", "--config", file)
+    assert (ran.code, message in ran.err, CANARY in ran.err) == (1, True, False)
+
+
+@pytest.mark.parametrize(("options", "url"), [([], "own"), (["--config", "x"], ""), (["--config=x"], "")])
+def test_the_servers_wrapper_keeps_its_database_from_another_cell(tmp_path: Path, options: list[str], url: str) -> None:
+    (tmp_path / "owner.env").write_text("POSTSEAL_DATABASE_URL=own")
+    wrapper = (Path(__file__).parents[2] / "deploy/bin/postseal").read_text().replace("/etc/postseal", str(tmp_path))
+    script = wrapper.partition("\nexec ")[0] + '\nprintf %s "${POSTSEAL_DATABASE_URL-}"'
+    assert subprocess.check_output(["/bin/sh", "-c", script, "postseal", "backup", *options], text=True) == url

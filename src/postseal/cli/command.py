@@ -10,13 +10,15 @@ from pathlib import Path
 from typing import Annotated, Any, TypeVar, cast
 
 import structlog
+from psycopg.conninfo import conninfo_to_dict
 from typer import Argument, BadParameter, Option, Typer
 
 from postseal import logs
 from postseal.cli.output import Record, one_line_errors, print_json, print_record, say
 from postseal.database.access import Access, open_access
 from postseal.database.embedded import home_of
-from postseal.database.pool import Database, Part
+from postseal.database.pool import Database, Part, conninfo_for
+from postseal.errors import StartupError
 from postseal.process import defer_signals, explaining_forced_exit, run_until_signal
 from postseal.settings import Settings, load_settings
 from postseal.wire.envelope import KEYID
@@ -92,7 +94,27 @@ def open_session(
 ) -> Session:
     """Build a session from the common options, the environment and the settings file."""
     overrides = {"data_dir": data_dir, "database_url": database_url}
-    return Session(load_settings(os.environ, config, overrides), as_json)
+    settings = load_settings(os.environ, config, overrides)
+    if config:  # A forgotten variable must not redirect a command that names its cell.
+        variable = "POSTSEAL_DATABASE_URL" if settings.database_url else "POSTSEAL_DATA_DIR"
+        named = load_settings({**os.environ, variable: ""}, config, overrides)
+        is_named = named.database_url if settings.database_url else named.data_dir
+        if is_named and describe_database(named) != describe_database(settings):
+            raise StartupError(
+                f"{config} and {variable} name different databases: unset the variable, or omit --config"
+            )
+    return Session(settings, as_json)
+
+
+def describe_database(settings: Settings) -> str:
+    """Name the database that the settings select, without its login. Raises StartupError."""
+    if settings.database_url is None:
+        return f"the embedded database in {home_of(settings)}"
+    parts = conninfo_to_dict(conninfo_for(settings.database_url))
+    if parts.get("port") == "5432":
+        del parts["port"]
+    names = ("service", "host", "hostaddr", "port", "dbname")
+    return f"the database ({' '.join(f'{name}={parts[name]}' for name in names if name in parts)})"
 
 
 def _check_arguments(given: dict[str, Any]) -> None:

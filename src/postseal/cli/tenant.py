@@ -11,7 +11,7 @@ from typing import Annotated
 import psycopg
 from typer import BadParameter, Option, Typer
 
-from postseal.cli.command import Session, TenantName, command
+from postseal.cli.command import Session, TenantName, command, describe_database
 from postseal.cli.output import confirm, say
 from postseal.database.access import Access
 from postseal.database.embedded import find_libpq_variables
@@ -29,7 +29,7 @@ DELETION_INTERRUPTED = (
 )
 HOW_TO_KEEP = "To keep the tenant instead, run `postseal tenant move TENANT --abort --force`."
 FORCE_HELP = "Treat this cell's rows as current, although another cell may have the tenant."
-DISCARD_HELP = "Delete this cell's rows, although the target has since moved or deleted the tenant."
+DISCARD_HELP = "Delete this cell's rows, because the target has a newer copy, or has moved or deleted the tenant."
 
 app = Typer()
 
@@ -147,7 +147,8 @@ def delete_tenant(
     except ValueError as error:
         raise BadParameter(f"--reason: {error}") from None
     if not yes:
-        confirm(f"Delete all data of tenant {tenant}, including unread events? This cannot be undone.")
+        database = describe_database(session.settings)
+        confirm(f"Delete all data of tenant {tenant} from {database}, including unread events? This cannot be undone.")
     # With --force, another cell may serve the tenant. Resuming it here would make it active in both cells.
     message = DELETION_INTERRUPTED if force else f"{DELETION_INTERRUPTED} {HOW_TO_KEEP}"
     with _reporting_pause(message), session.access(as_owner=True) as access:
