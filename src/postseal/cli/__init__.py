@@ -34,7 +34,10 @@ URL_PATH = r"(?is)[^:{]*https?://(?:.*@)?(([^/?@]+[/?]).+)"
 
 
 class SecretFilter:
-    """Masks secrets on stderr. Any error may quote an argument or a setting that contains a secret by mistake."""
+    """Masks secrets on stderr. Any error may quote an argument or a setting that contains a secret by mistake.
+
+    Write errors are ignored, so that a full disk or a closed pipe does not stop a command halfway.
+    """
 
     buffer = None  # On a Windows console or with ASCII encoding, Typer would use `buffer` and bypass the filter.
 
@@ -53,7 +56,14 @@ class SecretFilter:
         """Write `text` with its secrets masked."""
         for secret, masked in self._masks.items():
             text = text.replace(secret, masked)
-        return self._stream.write(re.sub(SENSITIVE, r"\1\2\3\4***", text))
+        with suppress(OSError):
+            self._stream.write(re.sub(SENSITIVE, r"\1\2\3\4***", text))
+        return len(text)
+
+    def flush(self) -> None:
+        """Flush the stream."""
+        with suppress(OSError):
+            self._stream.flush()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
