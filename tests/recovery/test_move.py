@@ -435,6 +435,33 @@ async def test_a_source_that_lost_the_switch_in_a_failover_finishes_the_move(cel
     assert cells.active() == [cells.target]
 
 
+@pytest.mark.parametrize("keeps_copy", [True, False])
+async def test_a_source_from_before_the_move_does_not_silently_replace_the_copy(
+    cells: Cells, *, keeps_copy: bool
+) -> None:
+    """Regression: repeating the move after a restore of the source destroyed the only current rows."""
+    execute(cells.source, "INSERT INTO holds (tenant, hold, reason, account) VALUES ('acme', 'h', 'r', 'a')")
+    newer = rows_of(cells.source)
+    await cells.stop_at("switched")
+    execute(cells.source, "DELETE FROM fences; DELETE FROM platform_audit_events; DELETE FROM holds")
+    older = rows_of(cells.source)
+    for abort in (False, True):
+        with pytest.raises(AdminError, match=r"has lost in a restore.*--discard-source"):
+            await cells.move(abort=abort)
+        await replace(cells, is_source_outdated=True).stop_at("paused")
+    await replace(cells, is_source_outdated=keeps_copy, is_forced=not keeps_copy).move()
+    assert cells.active() == [cells.target]
+    assert rows_of(cells.target) == (newer if keeps_copy else older)
+
+
+async def test_a_move_finishes_although_it_cannot_print_its_progress(cells: Cells, tmp_path: Path) -> None:
+    command = [Path(sys.executable).with_name("postseal"), "tenant", "move", "acme", *target_options(cells, tmp_path)]
+    moving = await asyncio.create_subprocess_exec(
+        "sh", "-c", 'exec "$@" 2>/dev/full', "-", *command, "--database-url", cells.source.owner
+    )
+    assert (await moving.wait(), cells.active()) == (0, [cells.target])
+
+
 async def test_an_abort_needs_the_evidence_of_the_right_target(cells: Cells, target: Access) -> None:
     await cells.stop_at("activated")
     execute(cells.source, "UPDATE fences SET state = 'leaving'")

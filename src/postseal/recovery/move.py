@@ -81,16 +81,18 @@ class Move:
     is_forced: bool = False
     """Whether the operator has confirmed that no third cell has the tenant."""
     is_source_outdated: bool = False
-    """Whether the operator has confirmed that the tenant moved on from the target, or was deleted on purpose."""
+    """Whether the operator has confirmed that the target's copy is newer, has moved on, or was deleted on purpose."""
     on_step: Callable[[str], None] = lambda _step: None
     on_warning: Callable[[str], None] = lambda _warning: None
 
     async def run(self) -> None:
         """Start or continue the move. After any error or crash, run it again or abort it."""
         source, target = self.source, self.target
-        has_switched = await self._has_switched()
         if problem := await find_durability_problem(target.connection):
             raise conflict(f"Cell {target.number} cannot take the tenant: {problem}.")
+        if self.is_source_outdated and (copy := await self._find_newer_copy()):
+            await self._switch_to(copy)
+        has_switched = await self._has_switched()
         if not has_switched:
             await _check_cells(source, target)
             await _check_columns(source, target)
@@ -215,6 +217,12 @@ class Move:
             )
         if self.is_forced:
             return False
+        if await self._find_newer_copy():
+            raise conflict(
+                f"Cell {target.number} has a copy of tenant {source.tenant} from a move that this cell has lost in a "
+                "restore or failover. To activate that copy and delete the rows here, repeat the move with "
+                "--discard-source and without --abort. To keep the rows here and delete the copy, add --force."
+            )
         if was_activated:
             fate = "lost it" if copy is None else "deleted it" if copy.is_deletion else "moved it away"
             if copy and copy.state == "moved":
@@ -243,10 +251,28 @@ class Move:
             return
         async with source.transaction():
             await _set_fence(source, self.account, Fence("leaving", uuid4(), self.target.number))
-            # The target's events, sequences and renewed credentials are lost, as after a restore.
-            await source.query("UPDATE tenants SET went_back_at = now() WHERE tenant = %(tenant)s")
-            for table in TIMELINE_TABLES:
-                await _change_rows(source, table, "UPDATE {} SET timeline = 0")
+            await _record_rollback(source)
+
+    async def _find_newer_copy(self) -> Fence | None:
+        """Return the target's fence if its copy is from a move that the source does not remember."""
+        fence, copy = await self._read_own_fence(), await read_fence(self.target)
+        if (
+            (fence and fence.state == "moved")
+            or not copy
+            or (copy.state, copy.peer) != ("arriving", self.source.number)
+        ):
+            return None
+        return copy if await self._is_same_tenant() and not await _has_recorded(self.source, copy, "leaving") else None
+
+    async def _switch_to(self, copy: Fence) -> None:
+        """Decide a move that the source does not remember, without copying again."""
+        source, target = self.source, self.target
+        # The pause gets a new id. With the copy's id, a repeated command would replace the copy.
+        await self._pause(uuid4(), is_active=await read_fence(source) is None)
+        async with target.transaction():
+            await _record_rollback(target)  # The source may have served the tenant since the copy.
+        async with source.transaction():
+            await _set_fence(source, self.account, Fence("moved", copy.move, target.number))
 
     async def _is_same_tenant(self) -> bool:
         return await _find_tenant(self.source) == await self.target.query(FIND_TENANT)
@@ -414,6 +440,13 @@ async def resume(source: Cell, account: str) -> None:
     async with source.transaction():
         await source.query(DELETE_FENCE)
         await _audit(source, account, fence._replace(state="aborted"))
+
+
+async def _record_rollback(cell: Cell) -> None:
+    """Treat the tenant as restored, because the other cell's events, sequences and renewed credentials are lost."""
+    await cell.query("UPDATE tenants SET went_back_at = now() WHERE tenant = %(tenant)s")
+    for table in TIMELINE_TABLES:
+        await _change_rows(cell, table, "UPDATE {} SET timeline = 0")
 
 
 async def _set_fence(cell: Cell, account: str, fence: Fence, **detail: object) -> None:
