@@ -192,6 +192,13 @@ def test_a_low_disk_has_room_again_at_a_quarter_above_the_limit(folder: Path):
     assert log.events() == [LOW, HAS_ROOM]
 
 
+@pytest.mark.parametrize("name", ["data", "data/pg_wal"])
+def test_a_linked_folder_is_measured_on_its_own_disk(folder: Path, name: str):
+    (folder / name).parent.mkdir(exist_ok=True)
+    (folder / name).symlink_to("/proc")  # This file system has no free space.
+    assert not Disk(Home(folder), min_free_bytes=1, log=structlog.get_logger()).has_room
+
+
 def test_a_disk_that_cannot_be_measured_has_no_room(folder: Path):
     with capture_logs() as lines:
         assert not Disk(Home(folder / "gone"), min_free_bytes=0, log=structlog.get_logger()).has_room

@@ -684,7 +684,9 @@ class Disk:
         needed = self.min_free_bytes if self.has_room else self.min_free_bytes * 5 // 4
         why = None
         try:
-            self.free_bytes = shutil.disk_usage(self._home.root).free
+            # Each folder may be on a disk of its own.
+            folders = [*filter(os.path.lexists, (self._home.data, self._home.data / "pg_wal"))] or [self._home.root]
+            self.free_bytes = min(shutil.disk_usage(folder).free for folder in folders)
             if self.free_bytes < needed:
                 why = f"less than {needed // MIB} MiB are free on the disk of the database"
         except OSError as error:
