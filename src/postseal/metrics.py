@@ -10,6 +10,7 @@ from enum import StrEnum
 from functools import partial
 from importlib.metadata import version
 from itertools import product
+from pathlib import Path
 from typing import Literal, TypeVar
 
 from prometheus_client import (
@@ -22,7 +23,7 @@ from prometheus_client import (
     values,
 )
 
-from postseal.errors import Outcome, Reason
+from postseal.errors import Outcome, Reason, Unavailable
 
 FOLDER_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 
@@ -77,9 +78,11 @@ class Metrics:
         self._define_resources()
 
     def exposed(self) -> CollectorRegistry:
-        """Return the registry to scrape, which covers all processes that share the directory."""
+        """Return the registry to scrape, which covers all processes that share the directory. Raises Unavailable."""
         if FOLDER_VARIABLE not in os.environ:
             return self.registry
+        if not Path(os.environ[FOLDER_VARIABLE]).is_dir():  # One process's counters would look like resets of the sums.
+            raise Unavailable("a cleanup has deleted the folder postseal-metrics-*: exempt it, and restart the service")
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry)
         return registry

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from raw_http import Client, get
@@ -20,8 +21,9 @@ from postseal.cli.supervisor import METRICS_PREFIX, Supervisor, _remove_stale_me
 from postseal.database.access import Access
 from postseal.database.pool import Part, connect
 from postseal.database.session import Session
-from postseal.errors import StartupError
+from postseal.errors import StartupError, Unavailable
 from postseal.http.server import _FairAcceptor, bind
+from postseal.metrics import FOLDER_VARIABLE, Metrics
 from postseal.settings import Settings
 from until import until, until_async
 
@@ -176,6 +178,25 @@ async def test_no_child_starts_with_another_users_metrics_folder(tmp_path: Path,
         parent._metrics_folder = str(tmp_path)
         with pytest.raises(StartupError, match="Another user has replaced the metrics folder"):
             await parent._start(0)
+
+
+@pytest.mark.parametrize(("free_bytes", "advice"), [(1 << 30, "See the errors above"), (0, "Free some space in")])
+def test_metrics_avoid_a_full_memory_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int, advice: str
+):
+    """Regression: the children died of SIGBUS without a message."""
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr(shutil, "disk_usage", lambda folder: Mock(free=free_bytes if folder == str(tmp_path) else 0))
+    monkeypatch.setattr(sys, "executable", shutil.which("false"))
+    with bind("127.0.0.1", 0) as listener, pytest.raises(StartupError, match=advice):
+        (parent := Supervisor(Settings(), listener, 1)).run(print)
+    assert Path(parent._metrics_folder).parent == tmp_path
+
+
+def test_a_scrape_names_a_deleted_metrics_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path / "gone"))
+    with pytest.raises(Unavailable, match="restart the service"):
+        Metrics().exposed()
 
 
 def test_burst_of_connections_is_shared_between_acceptors() -> None:

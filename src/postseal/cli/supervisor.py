@@ -54,6 +54,7 @@ MAX_MISSED_AT_START = 1_000  # A child may wait 16 minutes for the crash recover
 KILL_DELAY_S = 2.0  # Time for a child to log its own shutdown timeout and exit, before the supervisor kills it.
 METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
+METRICS_BYTES = 1 << 19  # The room for one child's metrics files.
 CHILD_PROGRAM = "from postseal.cli import child_main; child_main()"
 
 _log = structlog.get_logger()
@@ -154,7 +155,7 @@ class Supervisor:
         Raises StartupError if a child fails its first start, and SystemExit if the shutdown had to kill a child.
         """
         # Metrics files on a disk could block a child, or crash it when the disk is full.
-        parent = MEMORY_FOLDER if os.access(MEMORY_FOLDER, os.W_OK) else tempfile.gettempdir()
+        parent = MEMORY_FOLDER if _has_room(MEMORY_FOLDER, self._count * METRICS_BYTES) else tempfile.gettempdir()
         _remove_stale_metrics(Path(parent))
         with tempfile.TemporaryDirectory(prefix=f"{METRICS_PREFIX}{os.getpid()}-", dir=parent) as self._metrics_folder:
             asyncio.run(self._run(ready))
@@ -167,7 +168,8 @@ class Supervisor:
                 if all(await asyncio.gather(*map(self._start, range(self._count)))):
                     ready()
                 elif not self._stopping.is_set():
-                    raise StartupError("A server process failed to start. See the errors above.")
+                    advice = self._advise_on_space() or "See the errors above."
+                    raise StartupError(f"A server process failed to start. {advice}")
                 await asyncio.gather(*map(self._restart_on_exit, self._children))
             finally:
                 self._stop()
@@ -202,7 +204,7 @@ class Supervisor:
             status = await child.wait()
             if self._stopping.is_set():
                 return
-            _log.error("server process exited, restarting", status=status)
+            _log.error("server process exited, restarting", status=status, advice=self._advise_on_space())
             metrics.mark_dead(number, self._metrics_folder)
             while self._children[number] is child and not self._stopping.is_set():
                 await wait_until_set(self._stopping, RESTART_DELAY_S)
@@ -210,6 +212,11 @@ class Supervisor:
                     await self._start(number)
                 except OSError as error:
                     _log.error("cannot start server process, retrying", error=error.strerror)
+
+    def _advise_on_space(self) -> str | None:
+        """A child cannot report that its metrics files have no room, because it dies of SIGBUS."""
+        parent = str(Path(self._metrics_folder).parent)
+        return None if _has_room(parent, METRICS_BYTES) else f"Free some space in {parent}, which stores the metrics."
 
     def _on_signal(self, _number: int) -> None:
         if self._stopping.is_set():
@@ -251,6 +258,10 @@ async def _wait_for_heartbeat(child: Process, max_missed: int) -> bool:
     with suppress(ProcessLookupError):
         child.kill()
     return False
+
+
+def _has_room(folder: str, size_bytes: int) -> bool:
+    return os.access(folder, os.W_OK) and shutil.disk_usage(folder).free >= size_bytes
 
 
 def _restore_metrics_folder(folder: Path) -> None:
