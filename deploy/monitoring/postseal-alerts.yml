@@ -154,7 +154,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Expired payloads are not being deleted. Check that a sweep runs.
+          summary: Expired payloads are not being deleted. Check that a sweep runs, and see `postseal sweep --dry-run`.
 
       - alert: PostsealTenantPaused
         expr: max without (instance) (postseal_tenant_pause_seconds) > 900

@@ -122,8 +122,8 @@ def test_dry_run_reports_by_tenant_and_changes_nothing(on_database: Cli, access:
     assert on_database("sweep", "--dry-run", "--json").document == {
         "toDelete": 3,
         "tenants": [
-            {"tenant": "acme", "expired": 3, "firstExpiredAtMs": first, "onHold": False},
-            {"tenant": "beta", "expired": 2, "firstExpiredAtMs": first, "onHold": True},
+            {"tenant": "acme", "expired": 3, "firstExpiredAtMs": first, "onHold": False, "paused": False},
+            {"tenant": "beta", "expired": 2, "firstExpiredAtMs": first, "onHold": True, "paused": False},
         ],
     }
     header, *rows, total = on_database("sweep", "--dry-run").text.splitlines()
@@ -135,6 +135,15 @@ def test_dry_run_reports_by_tenant_and_changes_nothing(on_database: Cli, access:
     assert total == "3 payloads would be deleted"
     assert count_payloads(access) == 5
     assert on_database("sweep", "--dry-run", "--once").code == 2
+
+
+def test_dry_run_names_an_unfinished_move(on_database: Cli, access: Access, device: Device) -> None:
+    add_expired(access, device, 3)
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 1)")
+    ran = on_database("sweep", "--dry-run")
+    assert "0 payloads would be deleted" in ran.out
+    assert "skips acme: repeat the unfinished `postseal tenant move`" in ran.err
 
 
 def test_once_ends_when_nothing_is_left(on_database: Cli, access: Access, device: Device) -> None:

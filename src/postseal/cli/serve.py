@@ -9,7 +9,7 @@ import sys
 from contextlib import ExitStack
 from dataclasses import asdict
 from functools import partial
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import structlog
@@ -42,6 +42,9 @@ from postseal.process import (
     shutdown_on_signal,
 )
 from postseal.settings import MAX_PORT
+
+if TYPE_CHECKING:
+    from postseal.delivery.sweep import Expired
 
 WORKER_STOP_TIMEOUT_S = 15.0  # in addition to `stop_grace_s`
 SWEEP_STOP_TIMEOUT_S = 25.0  # longer than two database deadlines
@@ -178,7 +181,7 @@ def sweep(
         raise BadParameter("Use --once or --dry-run, not both.")
     if dry_run:
         with database_errors(TRY_AGAIN):
-            _print_expired(session, [record(row) for row in session.run(Part.SWEEP, survey)])
+            _print_expired(session, session.run(Part.SWEEP, survey))
         return
     settings = session.settings
     logs.configure(settings.log_level)
@@ -188,7 +191,7 @@ def sweep(
             if not sys.stderr.isatty():
                 return await sweeper.once()
             async with session.pool(access, Part.SWEEP) as database:
-                expired = sum(row.expired for row in await survey(database) if not row.on_hold)
+                expired = sum(row.deletable for row in await survey(database))
             with progressbar(length=expired, label="sweeping", file=sys.stderr) as bar:
                 return await sweeper.once(bar.update)
 
@@ -210,8 +213,10 @@ def sweep(
     _log.info("stopped")
 
 
-def _print_expired(session: Session, rows: list[dict[str, Any]]) -> None:
-    deleted = sum(row["expired"] for row in rows if not row["onHold"])
+def _print_expired(session: Session, tenants: list["Expired"]) -> None:
+    rows, deleted = list(map(record, tenants)), sum(each.deletable for each in tenants)
+    if paused := ", ".join(each.tenant for each in tenants if each.paused):
+        say(f"the sweep skips {paused}: repeat the unfinished `postseal tenant move` or `postseal tenant delete`")
     if session.as_json:
         print_json({"toDelete": deleted, "tenants": rows})
     else:

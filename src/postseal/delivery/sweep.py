@@ -162,10 +162,18 @@ class Expired:
     expired: int
     first_expired_at: datetime
     on_hold: bool
+    paused: bool
+    """Whether an unfinished move or deletion keeps the sweep away from the tenant."""
+
+    @property
+    def deletable(self) -> int:
+        """The number of payloads that a sweep would delete."""
+        return 0 if self.on_hold or self.paused else self.expired
 
 
 COUNT_EXPIRED: LiteralString = """
-SELECT n.tenant, c.expired, c.first_expired_at, EXISTS (SELECT FROM holds h WHERE h.tenant = n.tenant)
+SELECT n.tenant, c.expired, c.first_expired_at, EXISTS (SELECT FROM holds h WHERE h.tenant = n.tenant),
+       (SELECT true FROM fences WHERE fences.tenant = n.tenant) IS TRUE
 FROM (
     SELECT t.tenant
     FROM tenants t
@@ -340,7 +348,7 @@ class Deletable(Result):
 @operation("GET", atomic=False)
 async def count_deletable(operator: Operator, _: Request) -> Deletable:
     """Count the expired payloads of all tenants that have no legal hold."""
-    return Deletable(sum(row.expired for row in await survey(operator.database) if not row.on_hold))
+    return Deletable(sum(row.deletable for row in await survey(operator.database)))
 
 
 class Deleted(Result):
