@@ -303,6 +303,7 @@ def test_sending_to_a_disabled_destination_warns(remote: Cli, tenant: str, send:
         assert (ran.code, "warning: destination 'd1' is disabled" in ran.err) == (0, True)
     shown = remote("command", "show", tenant, "apollo", json.loads(sent.out)["command"], "--json").document
     assert (shown["state"], shown["code"]) == ("pending", "destination_disabled")
+    assert "postseal destination enable" in remote("delivery", "show", tenant, shown["command"]).text
 
 
 def test_a_command_is_stored_once_behind_a_proxy_that_repeats_and_refuses_it(

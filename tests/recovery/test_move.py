@@ -343,7 +343,7 @@ async def test_an_abort_does_not_discard_a_copy_that_may_be_the_last(cells: Cell
         await cells.move(abort=True)
     assert rows_of(cells.target) == before
     deleted = await run_command(cells.target, "delete", "--force", "--reason", "outdated")
-    assert "If no other cell has the tenant, remove its signing keys" in deleted.stderr
+    assert "Keep any file that another cell reads" in deleted.stderr
     assert rows_of(cells.target).keys() == {"tenants"}
 
 

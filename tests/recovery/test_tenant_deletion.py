@@ -99,7 +99,7 @@ async def test_a_tenant_is_deleted_in_each_cell_once_its_move_has_finished(cells
             with pytest.raises(AdminError, match=r"in a move.*--force"):
                 await delete(cell)
     await delete(cells.target)
-    with pytest.raises(AdminError, match="has or had its own tenant"):
+    with pytest.raises(AdminError, match="has deleted one of that name"):
         await replace(cells, is_forced=True).move()
     for abort in (True, False):  # The refused command must not have undone the switch.
         with pytest.raises(AdminError, match="has since deleted it"):
@@ -113,7 +113,7 @@ async def test_a_tenant_is_deleted_in_each_cell_once_its_move_has_finished(cells
 async def test_a_tenant_cannot_return_to_a_cell_that_deleted_it(cells: Cells) -> None:
     await cells.move()
     await delete(cells.source)
-    with pytest.raises(AdminError, match="has or had its own tenant"):
+    with pytest.raises(AdminError, match="has deleted one of that name"):
         await cells.reverse().move()
     assert cells.active() == [cells.target]
 

@@ -362,6 +362,8 @@ def migrate(
         return
     lines = [f"applied {name}" for name in applied] + [f"advanced {name}" for name in advanced]
     lines += [f"removed the setting {setting}" for setting in removed]
+    if cell is not None:
+        lines.append(f"this is cell {cell}")
     if grants:
         lines.append(f"restored {grants} missing grants")
     echo("\n".join(lines) or UP_TO_DATE)

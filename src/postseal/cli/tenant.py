@@ -27,9 +27,11 @@ MOVE_INTERRUPTED = (
 DELETION_INTERRUPTED = (
     "The deletion was interrupted, and its outcome is unknown. The tenant may be paused. Repeat the command."
 )
+PERMANENT = "This cannot be undone, and the tenant can never return to this cell."
 HOW_TO_KEEP = "To keep the tenant instead, run `postseal tenant move TENANT --abort --force`."
 FORCE_HELP = "Treat this cell's rows as current, although another cell may have the tenant."
 DISCARD_HELP = "Delete this cell's rows, because the target has a newer copy, or has moved or deleted the tenant."
+STEPS = {"deleted": "deleted the source's copy", "discarded": "deleted the target's copy"}
 
 app = Typer()
 
@@ -71,7 +73,7 @@ def move_tenant(
                 has_key_store=key_store,
                 is_forced=force,
                 is_source_outdated=discard_source,
-                on_step=say,
+                on_step=lambda step: say(STEPS.get(step, step)),
                 on_warning=say_once,
             )
             if not abort:
@@ -148,7 +150,7 @@ def delete_tenant(
         raise BadParameter(f"--reason: {error}") from None
     if not yes:
         database = describe_database(session.settings)
-        confirm(f"Delete all data of tenant {tenant} from {database}, including unread events? This cannot be undone.")
+        confirm(f"Delete all data of tenant {tenant} from {database}, including unread events? {PERMANENT}")
     # With --force, another cell may serve the tenant. Resuming it here would make it active in both cells.
     message = DELETION_INTERRUPTED if force else f"{DELETION_INTERRUPTED} {HOW_TO_KEEP}"
     with _reporting_pause(message), session.access(as_owner=True) as access:
@@ -156,7 +158,7 @@ def delete_tenant(
     if logins:
         say(f"Drop these database logins, unless another tenant uses them: {', '.join(logins)}.")
     say(
-        f"If no other cell has the tenant, remove its signing keys from {folder_of(session.settings) / tenant} on "
-        "every machine, and its archive files. Otherwise keep them."
+        f"Remove the tenant's signing keys from {folder_of(session.settings) / tenant} on this cell's machines, and "
+        "its archive files. Keep any file that another cell reads, or of which the tenant's new cell has no copy."
     )
     session.print({"tenant": tenant, "state": "deleted"})

@@ -462,6 +462,8 @@ def _view(delivery: Document) -> View:
         record["why"] = record["why"]["sentence"]
         if delivery["why"]["code"] == Wait.BACKING_OFF:
             record["advice"] = "After fixing the cause, skip the wait with `postseal delivery send-now`."
+        elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":
+            record["advice"] = "Resume its deliveries with `postseal destination enable`."
     if delivery["state"] in ("pending", "delivering"):  # The limit would confuse: refunds and redrives raise it.
         record["attemptsLeft"] = delivery["attemptLimit"] - delivery["attempt"]
     attempts = delivery["attempts"]

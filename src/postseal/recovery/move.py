@@ -498,7 +498,7 @@ async def _check_cells(source: Cell, target: Cell) -> None:
     fence = await read_fence(target)
     if theirs and (theirs != ours or fence is None or fence.state not in ("arriving", "moved")):
         raise conflict(
-            f"Cell {target.number} has or had its own tenant {source.tenant}. "
+            f"Cell {target.number} has its own tenant {source.tenant}, or has deleted one of that name. "
             "Choose another cell. If the tenant is paused, abort this move first."
         )
 
