@@ -411,9 +411,29 @@ def test_a_variable_does_not_redirect_a_command_that_names_its_cell(
     assert (ran.code, message in ran.err, CANARY in ran.err) == (1, True, False)
 
 
-@pytest.mark.parametrize(("options", "url"), [([], "own"), (["--config", "x"], ""), (["--config=x"], "")])
-def test_the_servers_wrapper_keeps_its_database_from_another_cell(tmp_path: Path, options: list[str], url: str) -> None:
+@pytest.mark.parametrize(
+    ("options", "url"),
+    [([], "own"), (["--config", "x"], ""), (["--config=x"], ""), (["--config", "postseal.toml"], "own")],
+)
+def test_the_servers_wrapper_drops_its_login_for_another_cells_file(
+    tmp_path: Path, options: list[str], url: str
+) -> None:
     (tmp_path / "owner.env").write_text("POSTSEAL_DATABASE_URL=own")
+    (tmp_path / "postseal.toml").touch()
     wrapper = (Path(__file__).parents[2] / "deploy/bin/postseal").read_text().replace("/etc/postseal", str(tmp_path))
     script = wrapper.partition("\nexec ")[0] + '\nprintf %s "${POSTSEAL_DATABASE_URL-}"'
-    assert subprocess.check_output(["/bin/sh", "-c", script, "postseal", "backup", *options], text=True) == url
+    assert (
+        subprocess.check_output(["/bin/sh", "-c", script, "postseal", "backup", *options], text=True, cwd=tmp_path)
+        == url
+    )
+
+
+@pytest.mark.parametrize("words", ["delete acme --yes --reason moved", "move acme --abort --force"])
+def test_a_tenant_is_not_deleted_or_moved_if_two_databases_may_be_meant(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: str
+) -> None:
+    monkeypatch.setenv("POSTSEAL_DATABASE_URL", "postgresql://127.0.0.1:1/d")
+    (file := tmp_path / "old.toml").write_text(f'data_dir = "{tmp_path}"')
+    (tmp_path / "data").mkdir()
+    for option in (["--config", file], ["--data-dir", tmp_path]):
+        assert "name different databases" in cli("tenant", *words.split(), *option).why

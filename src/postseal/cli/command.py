@@ -16,7 +16,7 @@ from typer import Argument, BadParameter, Option, Typer
 from postseal import logs
 from postseal.cli.output import Record, one_line_errors, print_json, print_record, say
 from postseal.database.access import Access, open_access
-from postseal.database.embedded import home_of
+from postseal.database.embedded import Home, home_of
 from postseal.database.pool import Database, Part, conninfo_for
 from postseal.errors import StartupError
 from postseal.process import defer_signals, explaining_forced_exit, run_until_signal
@@ -95,15 +95,22 @@ def open_session(
     """Build a session from the common options, the environment and the settings file."""
     overrides = {"data_dir": data_dir, "database_url": database_url}
     settings = load_settings(os.environ, config, overrides)
-    if config:  # A forgotten variable must not redirect a command that names its cell.
-        variable = "POSTSEAL_DATABASE_URL" if settings.database_url else "POSTSEAL_DATA_DIR"
-        named = load_settings({**os.environ, variable: ""}, config, overrides)
-        is_named = named.database_url if settings.database_url else named.data_dir
-        if is_named and describe_database(named) != describe_database(settings):
-            raise StartupError(
-                f"{config} and {variable} name different databases: unset the variable, or omit --config"
-            )
+    if (config or data_dir) and not database_url:
+        without_database = dict.fromkeys(("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR"), "")
+        _require_same_database(load_settings({**os.environ, **without_database}, config, overrides), settings)
     return Session(settings, as_json)
+
+
+def _require_same_database(named: Settings, used: Settings) -> None:
+    """Keep the environment from redirecting a command whose options name a database."""
+    # Beside an external database, a data directory may contain only the keys.
+    is_embedded = named.data_dir and (used.database_url is None or os.path.lexists(Home(home_of(named)).data))
+    if (named.database_url or is_embedded) and describe_database(named) != describe_database(used):
+        raise StartupError(
+            f"The options and the environment name different databases: {describe_database(named)} and "
+            f"{describe_database(used)}. For the first, unset the POSTSEAL_ variable that selects the second. "
+            "For the second, set POSTSEAL_CONFIG or POSTSEAL_DATA_DIR in place of the option."
+        )
 
 
 def describe_database(settings: Settings) -> str:
