@@ -221,7 +221,7 @@ async def test_the_rows_in_the_source_can_be_used_if_the_target_has_lost_the_cop
     device = enrol(cells.source, "sensor")
     before = rows_of(cells.source)
     await cells.stop_at("switched")
-    execute(cells.target, "UPDATE fences SET move = gen_random_uuid()")
+    execute(cells.target, "UPDATE fences SET state = 'moved', move = gen_random_uuid()")
     for way in (cells, replace(cells, is_source_outdated=True)):
         with pytest.raises(AdminError, match=r"no copy.*--force"):
             await way.move(abort=abort)
@@ -452,6 +452,25 @@ async def test_a_source_from_before_the_move_does_not_silently_replace_the_copy(
     await replace(cells, is_source_outdated=keeps_copy, is_forced=not keeps_copy).move()
     assert cells.active() == [cells.target]
     assert rows_of(cells.target) == (newer if keeps_copy else older)
+
+
+async def test_a_forgotten_copy_does_not_replace_a_legal_hold(cells: Cells) -> None:
+    await cells.stop_at("verified")
+    execute(cells.source, "DELETE FROM fences; DELETE FROM platform_audit_events")
+    execute(cells.source, "INSERT INTO holds (tenant, hold, reason, account) VALUES ('acme', 'late', 'r', 'a')")
+    with pytest.raises(AdminError, match="lacks the legal hold late"):
+        await replace(cells, is_source_outdated=True).move()
+    assert cells.active() == [cells.source]
+
+
+async def test_a_source_from_before_the_tenants_return_can_activate_the_copy(cells: Cells) -> None:
+    before = rows_of(cells.source)
+    await cells.move()
+    execute(cells.target, "INSERT INTO fences VALUES ('acme', 'arriving', gen_random_uuid(), 0)")
+    with pytest.raises(AdminError, match="--discard-source"):
+        await cells.move()
+    await replace(cells, is_source_outdated=True).move()
+    assert (cells.active(), rows_of(cells.target)) == ([cells.target], before)
 
 
 async def test_a_move_finishes_although_it_cannot_print_its_progress(cells: Cells, tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ DELETION_INTERRUPTED = (
 PERMANENT = "This cannot be undone, and the tenant can never return to this cell."
 HOW_TO_KEEP = "To keep the tenant instead, run `postseal tenant move TENANT --abort --force`."
 FORCE_HELP = "Treat this cell's rows as current, although another cell may have the tenant."
-DISCARD_HELP = "Delete this cell's rows, because the target has a newer copy, or has moved or deleted the tenant."
+DISCARD_HELP = "Treat this cell's rows as outdated, and delete them without copying them."
 STEPS = {"deleted": "deleted the source's copy", "discarded": "deleted the target's copy"}
 
 app = Typer()

@@ -81,7 +81,7 @@ class Move:
     is_forced: bool = False
     """Whether the operator has confirmed that no third cell has the tenant."""
     is_source_outdated: bool = False
-    """Whether the operator has confirmed that the target's copy is newer, has moved on, or was deleted on purpose."""
+    """Whether the operator has confirmed that the source's rows may be deleted without a new copy."""
     on_step: Callable[[str], None] = lambda _step: None
     on_warning: Callable[[str], None] = lambda _warning: None
 
@@ -90,7 +90,7 @@ class Move:
         source, target = self.source, self.target
         if problem := await find_durability_problem(target.connection):
             raise conflict(f"Cell {target.number} cannot take the tenant: {problem}.")
-        if self.is_source_outdated and (copy := await self._find_newer_copy()):
+        if self.is_source_outdated and (copy := await self._find_forgotten_copy()):
             await self._switch_to(copy)
         has_switched = await self._has_switched()
         if not has_switched:
@@ -194,6 +194,8 @@ class Move:
         source, target = self.source, self.target
         fence, copy = await self._read_own_fence(), await read_fence(target)
         has_data = await source.query(HAS_DATA)
+        if not (self.is_forced and has_data) and await self._find_forgotten_copy():
+            raise await self._explain_forgotten_copy()
         was_activated = fence is not None and await _has_recorded(target, fence, "active")
         is_in_target = not (copy and copy.state == "arriving") and await target.query(HAS_DATA)
         if was_activated and (is_in_target or not has_data or self.is_source_outdated):
@@ -217,12 +219,6 @@ class Move:
             )
         if self.is_forced:
             return False
-        if await self._find_newer_copy():
-            raise conflict(
-                f"Cell {target.number} has a copy of tenant {source.tenant} from a move that this cell has lost in a "
-                "restore or failover. To activate that copy and delete the rows here, repeat the move with "
-                "--discard-source and without --abort. To keep the rows here and delete the copy, add --force."
-            )
         if was_activated:
             fate = "lost it" if copy is None else "deleted it" if copy.is_deletion else "moved it away"
             if copy and copy.state == "moved":
@@ -253,22 +249,37 @@ class Move:
             await _set_fence(source, self.account, Fence("leaving", uuid4(), self.target.number))
             await _record_rollback(source)
 
-    async def _find_newer_copy(self) -> Fence | None:
+    async def _find_forgotten_copy(self) -> Fence | None:
         """Return the target's fence if its copy is from a move that the source does not remember."""
+        source = self.source
         fence, copy = await self._read_own_fence(), await read_fence(self.target)
-        if (
-            (fence and fence.state == "moved")
-            or not copy
-            or (copy.state, copy.peer) != ("arriving", self.source.number)
-        ):
+        if not copy or (copy.state, copy.peer) != ("arriving", source.number) or not await self._is_same_tenant():
             return None
-        return copy if await self._is_same_tenant() and not await _has_recorded(self.source, copy, "leaving") else None
+        is_known = (fence and fence.move == copy.move) or await _has_recorded(source, copy, "leaving")
+        return None if is_known else copy
+
+    async def _explain_forgotten_copy(self) -> AdminError:
+        [(there,)] = await self.target.query(LAST_CHANGE)
+        advice = "To activate the copy and delete the rows here, use --discard-source without --abort."
+        for (here,) in await self.source.query(LAST_CHANGE):
+            advice = (
+                f"The rows here end at {here}. Each side may have events that the other lacks. {advice} "
+                "To keep the rows here and delete the copy, use --force."
+            )
+        return conflict(
+            f"Cell {self.target.number} has a copy from a move that this cell has lost in a restore or failover. "
+            f"The copy ends at {there}. {advice}"
+        )
 
     async def _switch_to(self, copy: Fence) -> None:
         """Decide a move that the source does not remember, without copying again."""
         source, target = self.source, self.target
-        # The pause gets a new id. With the copy's id, a repeated command would replace the copy.
-        await self._pause(uuid4(), is_active=await read_fence(source) is None)
+        fence = await read_fence(source)
+        if fence is None or fence.state == "leaving":
+            for (hold,) in set(await source.query(HOLDS)) - set(await target.query(HOLDS)):
+                raise conflict(f"The copy lacks the legal hold {hold}. Release it, or keep the rows here with --force.")
+            # The pause gets a new id. With the copy's id, a repeated command would replace the copy.
+            await self._pause(uuid4(), is_active=fence is None)
         async with target.transaction():
             await _record_rollback(target)  # The source may have served the tenant since the copy.
         async with source.transaction():
@@ -385,6 +396,11 @@ SELECT to_char(greatest(created_at, (
 )) AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS "UTC"')
 FROM tenants WHERE tenant = %(tenant)s
 """
+LAST_CHANGE: LiteralString = """
+SELECT to_char(at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS "UTC"') FROM audit_events
+WHERE tenant = %(tenant)s ORDER BY id DESC LIMIT 1
+"""
+HOLDS: LiteralString = "SELECT hold FROM holds WHERE tenant = %(tenant)s"
 PRIVATE_KEYS: LiteralString = """
 SELECT keyid FROM signing_keys
 WHERE tenant = %(tenant)s AND (state = 'active' OR accept_until > now())
