@@ -90,7 +90,8 @@ def deployed(access: Access, tmp_path: Path) -> Generator[tuple[Access, psycopg.
 
 
 @pytest.mark.parametrize(
-    "revoked", ["ALL ON ALL TABLES IN SCHEMA postseal", "UPDATE ON tenants", "ALL ON SCHEMA postseal"]
+    "revoked",
+    ["ALL ON ALL TABLES IN SCHEMA postseal", "UPDATE ON tenants", "DELETE ON payloads", "ALL ON SCHEMA postseal"],
 )
 def test_privileges_revoked_from_the_owner_are_reported_and_restored(
     access: Access, tmp_path: Path, revoked: str

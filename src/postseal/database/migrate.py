@@ -436,11 +436,14 @@ DENIED_TO_OWNER: LiteralString = """
 SELECT 'schema postseal' FROM pg_namespace
 WHERE nspname = 'postseal' AND NOT has_schema_privilege(nspowner, oid, 'USAGE')
 UNION ALL
-SELECT 'table postseal.' || relname FROM pg_class c
-WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND NOT (
-    has_table_privilege(relowner, oid, 'SELECT')
-    AND (has_table_privilege(relowner, oid, 'UPDATE') OR NOT EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid))
-)
+SELECT DISTINCT 'table postseal.' || relname FROM pg_class c, unnest(ARRAY['SELECT', 'UPDATE', 'DELETE']) AS privilege
+WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s)
+  AND NOT has_table_privilege(relowner, oid, privilege)
+  AND CASE privilege
+          WHEN 'UPDATE' THEN relname = 'payloads' OR EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid)
+          WHEN 'DELETE' THEN relname IN ('payloads', 'feed_ranges', 'subscription_cursors', 'webhooks')
+          ELSE true
+      END
 ORDER BY 1
 """
 
