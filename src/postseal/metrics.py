@@ -76,13 +76,15 @@ class Metrics:
         self._define_delivery()
         self._define_backlog()
         self._define_resources()
+        folder = os.environ.get(FOLDER_VARIABLE)
+        self._counter_files = list(Path(folder).glob("counter_*.db")) if folder else []
 
     def exposed(self) -> CollectorRegistry:
         """Return the registry to scrape, which covers all processes that share the directory. Raises Unavailable."""
         if FOLDER_VARIABLE not in os.environ:
             return self.registry
-        if not Path(os.environ[FOLDER_VARIABLE]).is_dir():  # One process's counters would look like resets of the sums.
-            raise Unavailable("a cleanup has deleted the folder postseal-metrics-*: exempt it, and restart the service")
+        if not all(file.exists() for file in self._counter_files):
+            raise Unavailable("a cleanup has deleted postseal-metrics-*: change its rules, and restart the service")
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry)
         return registry

@@ -194,9 +194,12 @@ def test_metrics_avoid_a_full_memory_folder(
 
 
 def test_a_scrape_names_a_deleted_metrics_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path / "gone"))
+    monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path))
+    (file := tmp_path / "counter_0.db").touch()
+    metrics = Metrics()
+    file.unlink()  # The folder itself returns when another child restarts.
     with pytest.raises(Unavailable, match="restart the service"):
-        Metrics().exposed()
+        metrics.exposed()
 
 
 def test_burst_of_connections_is_shared_between_acceptors() -> None:
