@@ -73,7 +73,7 @@ class Due(Struct, frozen=True, gc=False):
     last_success_us: int = 0
     """The time of any worker's latest success, or 0 if it is unknown."""
     sole_worker: int = 0
-    """The id of the worker with that success if it wants to send alone, or 0."""
+    """The id of the worker with that success if it has recently asked to send alone, or 0."""
 
 
 DUE_PUSHES: LiteralString = """
@@ -111,7 +111,9 @@ SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
        floor(greatest(date_part('epoch', due.fresh), 0) * 1e6)::bigint, coalesce(h.resumes, 0),
        h.failing_since IS NOT NULL,
        greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0),
-       least(greatest(date_part('epoch', h.last_success_at), 0) * 1e6, 1e18)::bigint, coalesce(h.sole_worker, 0)
+       least(greatest(date_part('epoch', h.last_success_at), 0) * 1e6, 1e18)::bigint,
+       CASE WHEN greatest(h.last_success_at, h.paused_until) > statement_timestamp() - interval '30 seconds'
+            THEN h.sole_worker ELSE 0 END
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s::bigint) AS s
 LEFT JOIN LATERAL (
     SELECT h.paused_until, h.resumes, h.failing_since, h.last_success_at, h.sole_worker FROM destination_health h

@@ -56,7 +56,7 @@ class Flow:
        Such a failure is ignored if another request succeeded in the meantime.
     7. A worker that is slowed to less than one request in flight sends alone, until it needs its full concurrency.
        Requests of several workers would overlap by chance, and a receiver with a concurrency limit would refuse them.
-       The other workers take over when its successes stop. One pause after a success does not count towards that time.
+       The other workers take over 10 to 30 seconds after its last success, not counting the first pause.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
