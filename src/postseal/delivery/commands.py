@@ -315,7 +315,7 @@ async def send_command(operator: Operator, request: CommandToSend) -> SentComman
     )
     if isinstance(result, NotEnqueued):
         raise AdminError(result.reason, result.detail)
-    deliveries.warn_if_paused(operator, result)
+    deliveries.warn_if_disabled(operator, result)
     return SentCommand.of(result)
 
 

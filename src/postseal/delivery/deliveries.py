@@ -150,16 +150,16 @@ def operator_outbox(operator: Operator) -> Outbox:
     return operator.outbox
 
 
-def warn_if_paused(operator: Operator, enqueued: Enqueued) -> None:
+def warn_if_disabled(operator: Operator, enqueued: Enqueued) -> None:
     """Tell the operator if a new delivery waits for a disabled destination."""
-    if enqueued.is_paused:
+    if enqueued.is_disabled:
         advice = "nothing is sent until you run `postseal destination enable`"
         operator.warnings.add(f"destination {enqueued.destination!r} is disabled: {advice}")
 
 
 def _stored(enqueued: Enqueued) -> StoredDelivery:
     fields = msgspec.structs.asdict(enqueued)
-    del fields["needs_worker"], fields["project"], fields["is_paused"]
+    del fields["needs_worker"], fields["project"], fields["is_disabled"]
     fields.update(delivery=str(enqueued.delivery), event_identity=enqueued.event_identity.hex())
     return StoredDelivery(**fields)
 
@@ -183,7 +183,7 @@ async def enqueue_one(operator: Operator, project: str, item: DeliveryRequest) -
     [result] = await operator_outbox(operator).enqueue(operator.tenant, project, [item], operator.account)
     if isinstance(result, NotEnqueued):
         raise AdminError(result.reason, f"{result.code}: {result.detail}" if result.tried else result.detail)
-    warn_if_paused(operator, result)
+    warn_if_disabled(operator, result)
     return _stored(result)
 
 
@@ -200,7 +200,7 @@ async def enqueue_signed(operator: Operator, request: EnvelopeToEnqueue) -> Stor
     result = await operator_outbox(operator).enqueue_signed(
         operator.tenant, request.project, body, operator.account, attempt_limit=limit
     )
-    warn_if_paused(operator, result)
+    warn_if_disabled(operator, result)
     return _stored(result)
 
 

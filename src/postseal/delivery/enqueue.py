@@ -157,7 +157,7 @@ class Enqueued(Struct, frozen=True):
     """True for a new delivery to a push destination."""
     project: str = ""
     """Set for a new delivery."""
-    is_paused: bool = False
+    is_disabled: bool = False
     """True for a new delivery to a disabled destination."""
 
 
@@ -638,8 +638,8 @@ def _describe_existing(row: Existing, name: str, key: str) -> Enqueued:
 
 def _describe_new(row: DeliveryRow, name: str, destination: LockedDestination) -> Enqueued:
     stored = row.delivery, name, row.idempotency_key, row.sequence, row.event_identity, State.PENDING
-    is_paused = destination.disabled_reason is not None
-    return Enqueued(*stored, new=True, needs_worker=row.mode == "push", project=row.project, is_paused=is_paused)
+    is_disabled = destination.disabled_reason is not None
+    return Enqueued(*stored, new=True, needs_worker=row.mode == "push", project=row.project, is_disabled=is_disabled)
 
 
 def _check_options(attempt_limit: int | None, expires_at_ms: int | None) -> str | None:

@@ -347,7 +347,7 @@ class Deletable(Result):
 
 @operation("GET", atomic=False)
 async def count_deletable(operator: Operator, _: Request) -> Deletable:
-    """Count the expired payloads of all tenants that have no legal hold."""
+    """Count the expired payloads of all tenants that are not paused and have no legal hold."""
     return Deletable(sum(row.deletable for row in await survey(operator.database)))
 
 
