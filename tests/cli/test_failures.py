@@ -411,21 +411,27 @@ def test_a_variable_does_not_redirect_a_command_that_names_its_cell(
     assert (ran.code, message in ran.err, CANARY in ran.err) == (1, True, False)
 
 
-@pytest.mark.parametrize(
-    ("options", "url"),
-    [([], "own"), (["--config", "x"], ""), (["--config=x"], ""), (["--config", "postseal.toml"], "own")],
-)
-def test_the_servers_wrapper_drops_its_login_for_another_cells_file(
-    tmp_path: Path, options: list[str], url: str
-) -> None:
-    (tmp_path / "owner.env").write_text("POSTSEAL_DATABASE_URL=own")
-    (tmp_path / "postseal.toml").touch()
-    wrapper = (Path(__file__).parents[2] / "deploy/bin/postseal").read_text().replace("/etc/postseal", str(tmp_path))
+def run_wrapper(folder: Path, options: str, environment: dict[str, str]) -> str:
+    """Return the database URL that a server's `postseal` script passes on, or its error."""
+    (folder / "owner.env").write_text("POSTSEAL_DATABASE_URL=own")
+    (folder / "postseal.toml").touch()
+    wrapper = (Path(__file__).parents[2] / "deploy/bin/postseal").read_text().replace("/etc/postseal", str(folder))
     script = wrapper.partition("\nexec ")[0] + '\nprintf %s "${POSTSEAL_DATABASE_URL-}"'
-    assert (
-        subprocess.check_output(["/bin/sh", "-c", script, "postseal", "backup", *options], text=True, cwd=tmp_path)
-        == url
-    )
+    command = ["/bin/sh", "-c", script, "postseal", "backup", *options.split()]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=folder, env=environment, check=False)
+    return done.stderr if done.returncode else done.stdout
+
+
+@pytest.mark.parametrize(
+    ("options", "url"), [("", "own"), ("--config x", ""), ("--config=x", ""), ("--config postseal.toml", "own")]
+)
+def test_the_servers_wrapper_drops_its_login_for_another_cells_file(tmp_path: Path, options: str, url: str) -> None:
+    assert run_wrapper(tmp_path, options, {}) == url
+
+
+@pytest.mark.parametrize("variable", ["POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR"])
+def test_the_servers_wrapper_refuses_a_variable_that_it_would_ignore(tmp_path: Path, variable: str) -> None:
+    assert "only --config selects another database" in run_wrapper(tmp_path, "", {variable: "other"})
 
 
 @pytest.mark.parametrize("words", ["delete acme --yes --reason moved", "move acme --abort --force"])
