@@ -473,6 +473,19 @@ async def test_a_source_from_before_the_tenants_return_can_activate_the_copy(cel
     assert (cells.active(), rows_of(cells.target)) == ([cells.target], before)
 
 
+async def test_a_restored_source_does_not_follow_a_tenant_that_has_moved_on(cells: Cells) -> None:
+    """Regression: the outdated rows became active in the target, and then looked like the newest."""
+    execute(cells.source, "UPDATE tenants SET created_at = created_at - interval '1 day'")
+    await cells.stop_at("activated")
+    execute(cells.target, "INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 2)")
+    execute(cells.source, "DELETE FROM fences; DELETE FROM platform_audit_events")
+    with pytest.raises(AdminError, match=r"seem outdated.*cell 2"):
+        await cells.move()
+    assert cells.active() == [cells.source]
+    await replace(cells, is_forced=True).move()
+    assert cells.active() == [cells.target]
+
+
 async def test_a_move_finishes_although_it_cannot_print_its_progress(cells: Cells, tmp_path: Path) -> None:
     command = [Path(sys.executable).with_name("postseal"), "tenant", "move", "acme", *target_options(cells, tmp_path)]
     moving = await asyncio.create_subprocess_exec(

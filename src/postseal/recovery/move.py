@@ -45,7 +45,7 @@ DRAIN_S = 30.0
 DRAIN_POLL_S = 0.02
 COPY_CHUNK_BYTES = 1024 * 1024
 BATCH_ROWS = 1_000
-IF_LOST = "If no cell has it, restore the cell that lost it from a backup."
+IF_LOST = "If no cell has it, restore the newest backup that has it into a new database, and move it from there."
 END_IT = "End it, then try again. Use pg_terminate_backend for a session, and ROLLBACK PREPARED otherwise."
 STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. " + END_IT
 STILL_PAUSED = "The tenant is paused, but {} is still open. " + END_IT
@@ -95,6 +95,8 @@ class Move:
         has_switched = await self._has_switched()
         if not has_switched:
             await _check_cells(source, target)
+            if not self.is_forced:
+                await _check_history(source, target)
             await _check_columns(source, target)
             await _check_logins(source, target)
             await _check_credentials(source, target)
@@ -516,6 +518,17 @@ async def _check_cells(source: Cell, target: Cell) -> None:
         raise conflict(
             f"Cell {target.number} has its own tenant {source.tenant}, or has deleted one of that name. "
             "Choose another cell. If the tenant is paused, abort this move first."
+        )
+
+
+async def _check_history(source: Cell, target: Cell) -> None:
+    """Refuse a source from an old backup, if the tenant has since passed through the target to a third cell."""
+    fence = await read_fence(target)
+    if fence and fence.peer != source.number and await target.query(ARRIVED_AT) > await source.query(ARRIVED_AT):
+        raise conflict(
+            f"The rows here seem outdated: cell {target.number} had tenant {source.tenant} more recently, and its last "
+            f"move was with cell {fence.peer}. Run `postseal tenant list` in every other cell. If the tenant is active "
+            "in one, run `postseal tenant delete --force` here. Otherwise add --force."
         )
 
 
