@@ -164,7 +164,8 @@ def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str
     return (
         f"{problem}. If PostgreSQL's log says that the password has expired, run "
         f"`ALTER ROLE {parameters.get('user')} VALID UNTIL 'infinity'`. "
-        "Otherwise copy the current roles file here, or run `postseal migrate --new-passwords`"
+        "Otherwise check that `roles_file` belongs to this cell. If it does, copy the current roles file here, or run "
+        "`postseal migrate --new-passwords`"
     )
 
 
