@@ -1,6 +1,7 @@
 """The state of a delivery after an attempt (protocol section 7)."""
 
 import math
+from functools import partial
 
 import pytest
 from hypothesis import given
@@ -153,3 +154,11 @@ def test_an_ordered_delivery_is_retried_quickly_after_its_first_503(
     result = AttemptResult(Code.STATUS_5XX, status=status)
     decision = decide(result, attempt=attempt, attempt_limit=8, backoff=BACKOFF, random=0, is_ordered=is_ordered)
     assert decision == Decision(Verdict.RETRY, Code.STATUS_5XX, delay_s)
+
+
+@pytest.mark.parametrize(("attempt_limit", "quick"), [(100, [1, 2, 3]), (5, [1])])
+def test_an_ordered_503_is_retried_soon_while_attempts_are_plentiful(attempt_limit: int, quick: list[int]):
+    """Regression: with several workers, the first delivery waited ten seconds after every few requests."""
+    retry = partial(decide, attempt_limit=attempt_limit, backoff=Backoff(), random=0.0, is_ordered=True)
+    refused = AttemptResult(Code.STATUS_5XX, status=503)
+    assert [attempt for attempt in range(1, 5) if retry(refused, attempt=attempt).delay_s <= 2] == quick

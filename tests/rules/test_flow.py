@@ -172,6 +172,16 @@ def test_a_worker_sends_alone_to_a_slow_receiver_that_takes_one_request_per_paus
     assert sends_alone == [False, False, True]
 
 
+def test_a_waiting_worker_learns_from_the_sole_workers_successes():
+    """Regression: its rare refusals added up to a block, and its first 503 after a takeover cost an attempt."""
+    flow = Flow(16, 0.0)
+    for now_s in range(100, 2000, 100):
+        flow.on_scanned(now_s, 0, now_s, must_yield=True)
+        flow.record(AttemptResult(Code.RATE_LIMITED), began_s=now_s + 20, now_s=now_s + 20)
+        assert not flow.is_paused(now_s + 22)
+    assert flow.is_rate_limit(AttemptResult(Code.STATUS_5XX, status=503), 2000, is_ordered=False)
+
+
 def test_rare_random_pauses_do_not_keep_lowering_the_rate():
     """Each pause counted as a rate limit, although the receiver had long accepted a higher rate."""
     flow, chance, taken, next_s = Flow(16, 0.0), Random(1), 0, 0.0

@@ -58,6 +58,11 @@ _ONGOING_SINCE: LiteralString = (
 NO_RECENT_SUCCESS: LiteralString = (
     "h.last_success_at BETWEEN clock_timestamp() - interval '10 minutes' AND clock_timestamp() IS NOT TRUE"
 )
+SOLE_WORKER: LiteralString = """CASE
+    WHEN greatest(h.last_success_at, h.paused_until) > statement_timestamp() - interval '30 seconds' THEN h.sole_worker
+    ELSE 0
+END"""
+"""The worker that currently sends alone because the receiver limits its rate, or 0."""
 
 HEAD: LiteralString = """
     SELECT q.sequence, q.stage, q.due_at FROM queue q

@@ -19,7 +19,7 @@ from postseal.database import arrays
 from postseal.database.exchange import Statement
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import read_rows
-from postseal.delivery.queue import HEAD
+from postseal.delivery.queue import HEAD, SOLE_WORKER
 from postseal.rules.flow import Flow
 
 STREAMS_PER_BATCH = 100
@@ -105,15 +105,15 @@ PUSH_STREAMS: LiteralString = """
 """The body of a recursive query named `streams`, which lists the push destinations that have queued deliveries."""
 
 # The arithmetic accepts infinite times, because an error would stop the pushes of all tenants.
-FIND_DUE: LiteralString = """
+FIND_DUE: LiteralString = (
+    """
 WITH RECURSIVE streams AS ({streams})
 SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
        floor(greatest(date_part('epoch', due.fresh), 0) * 1e6)::bigint, coalesce(h.resumes, 0),
        h.failing_since IS NOT NULL,
        greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0),
        least(greatest(date_part('epoch', h.last_success_at), 0) * 1e6, 1e18)::bigint,
-       CASE WHEN greatest(h.last_success_at, h.paused_until) > statement_timestamp() - interval '30 seconds'
-            THEN h.sole_worker ELSE 0 END
+       {sole_worker}
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s::bigint) AS s
 LEFT JOIN LATERAL (
     SELECT h.paused_until, h.resumes, h.failing_since, h.last_success_at, h.sole_worker FROM destination_health h
@@ -129,8 +129,11 @@ LEFT JOIN LATERAL (
     WHERE d.disabled_at IS NULL AND (SELECT true FROM fences WHERE fences.tenant = s.tenant) IS NULL
       AND h.paused_until > statement_timestamp() IS NOT TRUE
 ) AS due ON true
-""".replace("{due_pushes}", DUE_PUSHES).replace(
-    "{streams}", PUSH_STREAMS.format(after="AND (q.tenant, q.stream) > (%(tenant)s::text, %(stream)s::bigint)")
+""".replace("{due_pushes}", DUE_PUSHES)
+    .replace("{sole_worker}", SOLE_WORKER)
+    .replace(
+        "{streams}", PUSH_STREAMS.format(after="AND (q.tenant, q.stream) > (%(tenant)s::text, %(stream)s::bigint)")
+    )
 )
 _FIND_DUE = Statement(FIND_DUE)
 
@@ -325,7 +328,7 @@ class Concurrency:
         # Any change of `resumes` replaces the flow, because a failover can lower it. Pushes in flight keep the old one.
         if due.resumes and due.resumes != self.get_flow(*destination).resumes:
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
-        if flow := self._flows.get(destination):
+        if flow := self.get_flow(*destination) if due.sole_worker else self._flows.get(destination):
             waiting_since_us = 0 if due.retries_due else due.fresh_from_us
             must_yield = due.sole_worker not in (0, self.worker_id)
             flow.on_scanned(due.last_success_us, waiting_since_us, self._clock(), must_yield=must_yield)

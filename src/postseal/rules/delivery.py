@@ -148,6 +148,8 @@ class AttemptResult(Struct, frozen=True):
 MAX_EXPONENT = 100
 FIRST_PAUSE_S = 1.0
 ORDERED_RETRY_S = 0.5
+QUICK_RETRIES = 3  # of an ordered delivery after a 503
+FEW_ATTEMPTS = 10  # with no more attempts left, only the first retry and refunded retries are quick
 MAX_RETRY_AFTER_S = 3600.0
 MAX_REFUNDED_RETRIES = 80  # about three days of backoff
 DELAYED_FROM = 10  # a device's delivery waits an hour if the lease of this or a later attempt expires
@@ -208,13 +210,15 @@ def decide(
             delay_s = min(delay_s, FIRST_PAUSE_S)
         return Decision(Verdict.RELEASE, attempted.code, delay_s)
     may_be_limit = is_rate_limit or attempted.throttled
-    may_refund = not failing_long and attempt - schedule_attempt <= MAX_REFUNDED_RETRIES
+    retry = attempt - schedule_attempt
+    may_refund = not failing_long and retry <= MAX_REFUNDED_RETRIES
     is_refunded = may_refund and (may_be_limit or attempted.is_skewed)
     if attempted.code in (Code.REJECTED, Code.INVALID) or (attempt >= attempt_limit and not is_refunded):
         return Decision(Verdict.DEAD, attempted.code)
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
-    delay_s = backoff.delay_s(attempt - schedule_attempt, random)
-    if is_ordered and attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and attempt - schedule_attempt == 1:
+    delay_s = backoff.delay_s(retry, random)
+    quick_retries = QUICK_RETRIES if is_refunded or attempt_limit - attempt > FEW_ATTEMPTS else 1
+    if is_ordered and attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and retry <= quick_retries:
         # The 503 may be a rate limit. Retry soon, because `Flow` detects one only from refusals in quick succession.
-        delay_s = min(delay_s, ORDERED_RETRY_S)
+        delay_s = min(delay_s, ORDERED_RETRY_S * 2 ** (retry - 1))
     return Decision(Verdict.RETRY, attempted.code, max(requested_s, delay_s), is_refunded)

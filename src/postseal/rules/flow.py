@@ -156,7 +156,8 @@ class Flow:
             self._last_success_us, self._is_accepting = last_success_us, True
             self._yields_until_s = now_s + self._takeover_s if must_yield else -inf
             if must_yield:  # Without own successes, the pauses would keep growing and delay a takeover.
-                self._pauses, self._outage_s = 0, 0.0
+                self._pauses, self._untimed_429s, self._outage_s = 0, 0, 0.0
+                self._limited_s = now_s  # The other worker has confirmed a rate limit.
         if not self._pacer.is_refused:  # The pause itself causes a backlog.
             self._pacer.has_backlog = waiting_since_us <= self._last_success_us
 

@@ -54,12 +54,10 @@ async def test_two_workers_send_each_delivery_once_within_their_limits(access: A
 
 
 async def test_a_slowed_worker_sends_alone_until_it_falls_silent(access: Access, database: Database, clock: StillClock):
-    destination = make_destination(access, queued=1)
+    destination = make_destination(access, queued=2)
     answers = [AttemptResult()] * 9 + [AttemptResult(Code.RATE_LIMITED, 1.0)]
     slowed = batch_worker(database, FakeSender(lambda _: asyncio.sleep(0, answers.pop())), clock=clock)
     other = batch_worker(database, at_once(), clock=clock)
-    await run_batch(other)
-    fill(access, destination, 2)
     assert (await run_batch(slowed)).delivered == 1
     sql(access, "UPDATE destination_health SET paused_until = NULL")
     make_all_due(access)
