@@ -154,6 +154,22 @@ def test_send_now_ends_the_hour_after_repeated_crashes(access: Access):
     assert why.sentence.startswith("Attempt 10 failed (lease_expired); the next attempt is due at ")
 
 
+def test_send_now_for_a_due_delivery_ends_the_pauses_that_only_a_worker_knows(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    run_operation(access, send_delivery_now, OneDelivery("apollo", str(delivery)))
+    assert orders.lease().resumes == 1
+
+
+def test_a_delivery_behind_a_rate_limit_does_not_blame_the_workers(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    orders.as_owner("UPDATE destination_health SET sole_worker = 7, last_success_at = now() + interval '1 hour'")
+    assert "The receiver limits its rate" in str(shown(orders, delivery).why)
+    orders.as_owner("UPDATE destination_health SET last_success_at = now() - interval '1 hour'")
+    assert "Waiting for a worker" in str(shown(orders, delivery).why)
+
+
 def test_an_expired_lease_can_be_released_after_send_now(access: Access):
     orders = new_recipient(access)
     [delivery] = orders.publish()

@@ -18,7 +18,7 @@ from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import pending
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox
 from postseal.delivery.intents import SHOW_INTENT, UnsignedIntent
-from postseal.delivery.queue import HEAD, NEXT_ATTEMPT
+from postseal.delivery.queue import HEAD, NEXT_ATTEMPT, SOLE_WORKER
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
@@ -289,6 +289,7 @@ class DeliveryDetails(Delivery):
     destination_failing_since_ms: int | None = None
     destination_last_code: str | None = None
     destination_paused_until_ms: int | None = None
+    is_rate_limited: bool | None = None
     behind_sequence: int | None = None
     has_device_left: bool | None = None
 
@@ -309,6 +310,7 @@ SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v
        d.disabled_at AS destination_disabled_at, d.disabled_reason AS destination_disabled_reason,
        h.failing_since AS destination_failing_since, h.last_code AS destination_last_code,
        CASE WHEN h.paused_until > statement_timestamp() THEN h.paused_until END AS destination_paused_until,
+       nullif({sole_worker} <> 0, false) AS is_rate_limited,
        (SELECT sequence FROM ({head}) AS head WHERE head.sequence < q.sequence) AS behind_sequence,
        (
            SELECT d.project = ANY (r.left_projects) FROM devices r
@@ -325,6 +327,7 @@ LEFT JOIN queue q ON q.tenant = ANY (ARRAY[v.tenant]) AND q.stream = v.stream AN
 LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[v.tenant]) AND s.stream = v.stream AND s.sequence = v.sequence
 """.replace("{named}", NAMED)
     .replace("{head}", HEAD)
+    .replace("{sole_worker}", SOLE_WORKER)
     .replace("{next_attempt}", NEXT_ATTEMPT)
     .replace("{state}", STATEMENT_STATE)
 )
@@ -413,6 +416,8 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
             return Why(Wait.BACKING_OFF, f"Attempt {delivery.attempt} failed ({code}) but does not count; {retry}")
     if delivery.mode == "push" and delivery.destination_failing_since_ms is not None:
         return Why(Wait.DESTINATION_FAILING, f"The destination is failing ({last_code}); {retry}")
+    if delivery.is_rate_limited:
+        return Why(Wait.RECEIVER_BUSY, "The receiver limits its rate, so deliveries are sent slowly.")
     return None
 
 
@@ -510,7 +515,8 @@ async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
     if found.destination_disabled_at_ms is not None:
         raise AdminError(Reason.CONFLICT, f"destination {found.destination!r} is disabled: enable it first")
     span = pending.Span(found.stream, through=found.sequence, after=found.sequence - 1)
-    await pending.send_now(operator.connection, operator.tenant, [span])
+    if not (await pending.send_now(operator.connection, operator.tenant, [span])).changed:
+        await pending.resume(operator.connection, operator.tenant, [found.stream])  # A worker may have its own pause.
     await operator.audit("delivery.send-now", request.project, delivery=request.delivery)
 
 
