@@ -24,6 +24,7 @@ from prometheus_client import (
 )
 
 from postseal.errors import Outcome, Reason, Unavailable
+from postseal.private_files import exists
 
 FOLDER_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 
@@ -83,7 +84,7 @@ class Metrics:
         """Return the registry to scrape, which covers all processes that share the directory. Raises Unavailable."""
         if FOLDER_VARIABLE not in os.environ:
             return self.registry
-        if not all(file.exists() for file in self._counter_files):
+        if not all(map(exists, self._counter_files)):
             raise Unavailable("a cleanup has deleted postseal-metrics-*: change its rules, and restart the service")
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry)
