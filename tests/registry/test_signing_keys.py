@@ -242,7 +242,7 @@ async def test_an_operator_credential_cannot_change_signing_keys(operator: Opera
     first = await add(operator)
     remote = Operator(operator.database, Settings(), "ops", "acme", ["apollo"])
     for change in (keys.retire_key, keys.revoke_key, keys.remove_key):
-        with pytest.raises(AdminError, match="project or object was not found in the projects"):
+        with pytest.raises(AdminError, match="needs direct access to the database"):
             await change(remote, KeyName(first))
     for generate, request in (
         (signing_keys.create_signing_keys, Request()),
