@@ -327,6 +327,10 @@ async def test_the_copy_that_a_forced_abort_left_can_be_discarded(cells: Cells, 
         execute(cells.source, "INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 2)")
     else:
         execute(cells.target, "UPDATE fences SET peer = 2, move = gen_random_uuid()")
+        for abort in (False, True):  # A restored source would destroy a newer copy.
+            with pytest.raises(AdminError, match="copy from cell 2, which may be newer"):
+                await cells.move(abort=abort)
+        cells = replace(cells, is_forced=True)
     before = rows_of(cells.source)
     await cells.move(abort=True)
     assert rows_of(cells.target).keys() <= set(move.KEPT_TABLES)
@@ -446,7 +450,7 @@ async def test_a_source_from_before_the_move_does_not_silently_replace_the_copy(
     execute(cells.source, "DELETE FROM fences; DELETE FROM platform_audit_events; DELETE FROM holds")
     older = rows_of(cells.source)
     for abort in (False, True):
-        with pytest.raises(AdminError, match=r"has lost in a restore.*--discard-source"):
+        with pytest.raises(AdminError, match=r"no record of that move.*--discard-source"):
             await cells.move(abort=abort)
         await replace(cells, is_source_outdated=True).stop_at("paused")
     await replace(cells, is_source_outdated=keeps_copy, is_forced=not keeps_copy).move()
@@ -457,8 +461,18 @@ async def test_a_source_from_before_the_move_does_not_silently_replace_the_copy(
 async def test_a_forgotten_copy_does_not_replace_a_legal_hold(cells: Cells) -> None:
     await cells.stop_at("verified")
     execute(cells.source, "DELETE FROM fences; DELETE FROM platform_audit_events")
-    execute(cells.source, "INSERT INTO holds (tenant, hold, reason, account) VALUES ('acme', 'late', 'r', 'a')")
+
+    def commit_late(step: str) -> None:
+        if step == "paused":
+            execute(cells.source, "INSERT INTO holds (tenant, hold, reason, account) VALUES ('acme', 'late', 'r', 'a')")
+
     with pytest.raises(AdminError, match="lacks the legal hold late"):
+        await replace(cells, is_source_outdated=True).move(commit_late)
+    assert cells.active() == [cells.source]
+
+
+async def test_rows_that_the_operator_calls_outdated_are_never_copied(cells: Cells) -> None:
+    with pytest.raises(AdminError, match="no copy that can replace"):
         await replace(cells, is_source_outdated=True).move()
     assert cells.active() == [cells.source]
 

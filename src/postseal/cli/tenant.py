@@ -159,6 +159,6 @@ def delete_tenant(
         say(f"Drop these database logins, unless another tenant uses them: {', '.join(logins)}.")
     say(
         f"Remove the tenant's signing keys from {folder_of(session.settings) / tenant} on this cell's machines, and "
-        "its archive files. Keep any file that another cell reads, or of which the tenant's new cell has no copy."
+        "its archive files. Keep any file that another cell reads. If the tenant has moved, copy its files first."
     )
     session.print({"tenant": tenant, "state": "deleted"})

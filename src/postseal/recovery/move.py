@@ -45,7 +45,7 @@ DRAIN_S = 30.0
 DRAIN_POLL_S = 0.02
 COPY_CHUNK_BYTES = 1024 * 1024
 BATCH_ROWS = 1_000
-IF_LOST = "If no cell has it, restore the newest backup that has it into a new database, and move it from there."
+IF_LOST = "If no cell has the tenant, restore its newest backup into a new database, and start the move there."
 END_IT = "End it, then try again. Use pg_terminate_backend for a session, and ROLLBACK PREPARED otherwise."
 STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. " + END_IT
 STILL_PAUSED = "The tenant is paused, but {} is still open. " + END_IT
@@ -94,6 +94,8 @@ class Move:
             await self._switch_to(copy)
         has_switched = await self._has_switched()
         if not has_switched:
+            if self.is_source_outdated:
+                raise conflict(f"Cell {target.number} has no copy that can replace the rows here. Check --to.")
             await _check_cells(source, target)
             if not self.is_forced:
                 await _check_history(source, target)
@@ -237,6 +239,11 @@ class Move:
                 "move. Check --to, and run `postseal tenant list` in every other cell. If none has the tenant, add "
                 "--force to use the rows here. Otherwise delete them with `postseal tenant delete --force`."
             )
+        if copy and copy.state == "arriving" and copy.peer != source.number and await self._is_same_tenant():
+            raise conflict(
+                f"Cell {target.number} has a copy from cell {copy.peer}, which may be newer than the rows here. "
+                "Finish or abort that cell's move. If the copy is outdated, add --force to delete it."
+            )
         return False
 
     async def _undo_switch(self) -> None:
@@ -262,26 +269,29 @@ class Move:
 
     async def _explain_forgotten_copy(self) -> AdminError:
         [(there,)] = await self.target.query(LAST_CHANGE)
-        advice = "To activate the copy and delete the rows here, use --discard-source without --abort."
-        for (here,) in await self.source.query(LAST_CHANGE):
-            advice = (
-                f"The rows here end at {here}. Each side may have events that the other lacks. {advice} "
-                "To keep the rows here and delete the copy, use --force."
-            )
-        return conflict(
-            f"Cell {self.target.number} has a copy from a move that this cell has lost in a restore or failover. "
-            f"The copy ends at {there}. {advice}"
+        problem = (
+            f"Cell {self.target.number} has a copy of the tenant, last changed at {there}. "
+            "This cell has no record of that move, so it has had a restore or a failover."
         )
+        advice = (
+            "Run `postseal tenant list` in every other cell, and stop if the tenant is active in one. "
+            "To activate the copy and delete the rows here, use --discard-source without --abort."
+        )
+        if await self.source.query(HAS_DATA):
+            problem += " The copy lacks everything that this cell has accepted since then."
+            advice += " To keep the rows here and delete the copy, including its legal holds, use --force."
+        return conflict(f"{problem} {advice}")
 
     async def _switch_to(self, copy: Fence) -> None:
         """Decide a move that the source does not remember, without copying again."""
         source, target = self.source, self.target
         fence = await read_fence(source)
         if fence is None or fence.state == "leaving":
-            for (hold,) in set(await source.query(HOLDS)) - set(await target.query(HOLDS)):
-                raise conflict(f"The copy lacks the legal hold {hold}. Release it, or keep the rows here with --force.")
             # The pause gets a new id. With the copy's id, a repeated command would replace the copy.
             await self._pause(uuid4(), is_active=fence is None)
+            for (hold,) in set(await source.query(HOLDS)) - set(await target.query(HOLDS)):
+                await resume(source, self.account)  # The holds of a paused tenant cannot be released.
+                raise conflict(f"The copy lacks the legal hold {hold}. Release it, or keep the rows here with --force.")
         async with target.transaction():
             await _record_rollback(target)  # The source may have served the tenant since the copy.
         async with source.transaction():
