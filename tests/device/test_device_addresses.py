@@ -254,18 +254,19 @@ def test_the_last_address_is_used_over_tls_while_the_name_servers_fail(
         monkeypatch.setattr(socket, "getaddrinfo", fail)
         with nullcontext() if is_used else pytest.raises(Unreachable, match="the lookup failed"):
             get()
-    with pytest.raises(Unreachable, match="the lookup failed"):
-        get()
+    for cause in ("refused" if is_used else "the lookup failed", "the lookup failed"):
+        with pytest.raises(Unreachable, match=cause):
+            get()
 
 
 def test_a_hanging_lookup_does_not_hold_up_a_known_address(monkeypatch: pytest.MonkeyPatch):
-    known, _ = _look_up("localhost", 9, may_be_stale=True)
+    known = _look_up("localhost", 9, may_be_stale=True)
     has_ended = threading.Event()
     monkeypatch.setattr("postseal.device.connection.STALE_AFTER_S", 0.0)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: has_ended.wait(WAIT_LIMIT_S) and None)
-    found, [error] = _look_up("localhost", 9, may_be_stale=True)
+    found = _look_up("localhost", 9, may_be_stale=True)
     has_ended.set()
-    assert (found, error.errno) == (known, socket.EAI_AGAIN)
+    assert found == known
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EACCES], ids=["blackhole", "prohibit"])

@@ -270,7 +270,7 @@ class Connection:
         if is_https:
             with self._connecting():
                 proxy, context = _proxy_for(host, address), _create_tls_context()
-            with self._queue_handshake(url):
+            with self._queue_handshake(url), _forgetting_on_failure(host, port):
                 if proxy:
                     address = address.replace(host, host.encode("idna").decode(), 1)
                     sock = self._start_tls_in_tunnel(proxy, address, host, context)
@@ -325,7 +325,7 @@ class Connection:
     def _open_socket(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
         """Connect to the first address that accepts, and that completes the TLS handshake if there is a `context`."""
         with self._connecting():
-            found, errors = _look_up(host, port, may_be_stale=context is not None)
+            found = _look_up(host, port, may_be_stale=context is not None)
             is_first = not self.addresses
             self.addresses = deque(dict.fromkeys(each for each in [*self.addresses, *found] if each in found))
             if is_first:
@@ -334,10 +334,10 @@ class Connection:
             # The first connection races the addresses, because a short process may end before one address times out.
             # Later connections do not race, or a fast but faulty server could win every time.
             raced = None
-            if is_first and len(found) > 1 and self.preferred not in found and not errors:
+            if is_first and len(found) > 1 and self.preferred not in found:
                 winner, raced = _race(found)
                 self.prefer(winner)
-        last_tried = self.addresses[-1]  # The race's losers are tried after its winner.
+        last_tried, errors = self.addresses[-1], list[OSError]()  # The race's losers are tried after its winner.
         while True:
             index = order.index(self.addresses[0])
             self.skipped, later = order[:index], {each: found[each] for each in order[index + 1 :]}
@@ -450,8 +450,8 @@ _handshakes: Final = list[_Handshake]()  # Oldest first.
 _last_lookups: Final = dict[tuple[str, int], _Targets]()
 
 
-def _look_up(host: str, port: int, *, may_be_stale: bool) -> tuple[_Targets, list[OSError]]:
-    """Return a host's addresses. If the name servers fail, this may return the previous addresses with that error.
+def _look_up(host: str, port: int, *, may_be_stale: bool) -> _Targets:
+    """Return a host's addresses. With `may_be_stale`, return the previous ones if the name servers fail or are slow.
 
     A stale address (RFC 8767) may belong to a stranger by now, so it is safe only with TLS.
     """
@@ -459,18 +459,28 @@ def _look_up(host: str, port: int, *, may_be_stale: bool) -> tuple[_Targets, lis
     def ask() -> _Targets:
         infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         # Unlike the plain address, the numeric name includes an IPv6 scope.
-        _last_lookups[host, port] = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
-        return _last_lookups[host, port]
+        found = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
+        _last_lookups[host, port] = found
+        return found
 
-    if not (may_be_stale and (host, port) in _last_lookups):
-        return ask(), []
+    if not (may_be_stale and (previous := _last_lookups.get((host, port)))):
+        return ask()
     try:
-        late = socket.gaierror(socket.EAI_AGAIN, "the name servers do not answer")
-        return system.call_within(STALE_AFTER_S, ask, late), []
+        return system.call_within(STALE_AFTER_S, ask, late=socket.gaierror(socket.EAI_AGAIN, "no answer"))
     except socket.gaierror as error:
         if error.errno != socket.EAI_AGAIN:
             raise
-        return _last_lookups[host, port], [error]
+        return previous
+
+
+@contextmanager
+def _forgetting_on_failure(host: str, port: int) -> Generator[None]:
+    """If the block cannot connect, make the next attempt wait for its lookup and report that lookup's error."""
+    try:
+        yield
+    except OSError:
+        _last_lookups.pop((host, port), None)
+        raise
 
 
 def _race(targets: _Targets) -> tuple[str, socket.socket]:
