@@ -384,6 +384,7 @@ def test_a_move_does_not_silently_lose_libpq_variables(
     ("name", "in_file", "in_environment", "message"),
     [
         ("database_url", "postgresql://old/d", f"postgresql://u:{CANARY}@new/d", "name different databases"),
+        ("database_url", "postgresql://old@db", "postgresql://new@db", "name different databases"),
         ("data_dir", "/old", "/new", "name different databases"),
         (
             "database_url",
@@ -414,7 +415,8 @@ def test_a_variable_does_not_redirect_a_command_that_names_its_cell(
 def run_wrapper(folder: Path, options: str, environment: dict[str, str]) -> str:
     """Return the database URL that a server's `postseal` script passes on, or its error."""
     (folder / "owner.env").write_text("POSTSEAL_DATABASE_URL=own")
-    (folder / "postseal.toml").touch()
+    for name in ("postseal.toml", "x"):
+        (folder / name).write_text('database_url = "postgresql://db/d"')
     wrapper = (Path(__file__).parents[2] / "deploy/bin/postseal").read_text().replace("/etc/postseal", str(folder))
     script = wrapper.partition("\nexec ")[0] + '\nprintf %s "${POSTSEAL_DATABASE_URL-}"'
     command = ["/bin/sh", "-c", script, "postseal", "backup", *options.split()]
@@ -423,7 +425,14 @@ def run_wrapper(folder: Path, options: str, environment: dict[str, str]) -> str:
 
 
 @pytest.mark.parametrize(
-    ("options", "url"), [("", "own"), ("--config x", ""), ("--config=x", ""), ("--config postseal.toml", "own")]
+    ("options", "url"),
+    [
+        ("", "own"),
+        ("--config x", ""),
+        ("--config=x", ""),
+        ("--config postseal.toml", "own"),
+        ("--config /dev/null", "own"),
+    ],
 )
 def test_the_servers_wrapper_drops_its_login_for_another_cells_file(tmp_path: Path, options: str, url: str) -> None:
     assert run_wrapper(tmp_path, options, {}) == url

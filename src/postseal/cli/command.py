@@ -108,8 +108,9 @@ def _require_same_database(named: Settings, used: Settings) -> None:
     if (named.database_url or is_embedded) and describe_database(named) != describe_database(used):
         raise StartupError(
             f"The options and the environment name different databases: {describe_database(named)} and "
-            f"{describe_database(used)}. For the first, unset the POSTSEAL_ variable that selects the second. "
-            "For the second, set POSTSEAL_CONFIG or POSTSEAL_DATA_DIR in place of the option."
+            f"{describe_database(used)}. For the first, name it in a file for --config, and unset "
+            "POSTSEAL_DATABASE_URL and POSTSEAL_DATA_DIR. For the second, omit the option, or name its file "
+            "in POSTSEAL_CONFIG."
         )
 
 
@@ -118,6 +119,8 @@ def describe_database(settings: Settings) -> str:
     if settings.database_url is None:
         return f"the embedded database in {home_of(settings)}"
     parts = conninfo_to_dict(conninfo_for(settings.database_url))
+    if "user" in parts and "service" not in parts:
+        parts.setdefault("dbname", parts["user"])
     if parts.get("port") == "5432":
         del parts["port"]
     names = ("service", "host", "hostaddr", "port", "dbname")
