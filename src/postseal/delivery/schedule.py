@@ -328,7 +328,9 @@ class Concurrency:
         # Any change of `resumes` replaces the flow, because a failover can lower it. Pushes in flight keep the old one.
         if due.resumes and due.resumes != self.get_flow(*destination).resumes:
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
-        if flow := self.get_flow(*destination) if due.sole_worker else self._flows.get(destination):
+        # A worker must yield even if it has never pushed to the destination.
+        flow = self.get_flow(*destination) if due.sole_worker else self._flows.get(destination)
+        if flow:
             waiting_since_us = 0 if due.retries_due else due.fresh_from_us
             must_yield = due.sole_worker not in (0, self.worker_id)
             flow.on_scanned(due.last_success_us, waiting_since_us, self._clock(), must_yield=must_yield)

@@ -54,9 +54,10 @@ class Flow:
     5. Any other failure that reached the receiver raises the concurrency, as a success does.
     6. An unreachable receiver or a failure on our side causes growing pauses, each followed by one probe request.
        Such a failure is ignored if another request succeeded in the meantime.
-    7. A worker that is slowed to less than one request in flight sends alone, until it needs its full concurrency.
+    7. A worker sends alone once the receiver has slowed it to less than one request in flight on average.
        Requests of several workers would overlap by chance, and a receiver with a concurrency limit would refuse them.
-       The other workers take over 10 to 30 seconds after its last success, not counting the first pause.
+       The others rejoin when that worker needs its full concurrency, or after 10 to 30 seconds without a success.
+       A pause that follows a success extends this wait.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
