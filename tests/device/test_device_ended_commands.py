@@ -118,6 +118,14 @@ def test_cancelling_an_expired_command_settles_it(plane: Plane, commands: Comman
     assert states(plane) == ["expired"]
 
 
+@pytest.mark.usefixtures("device")
+def test_a_timeout_says_to_enable_a_disabled_destination(plane: Plane, commands: Commands):
+    command = send(commands)
+    plane.query("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE tenant = %s")
+    with pytest.raises(CommandTimeout, match="ask an operator to enable"):
+        commands.result(command, wait_s=0)
+
+
 def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):
     expiring, cancelled, _ = send(commands, expires_in=60, replace_key="a"), send(commands), send(commands)
     with pytest.raises(CommandTimeout, match="may still run") as raised:
