@@ -19,6 +19,7 @@ from postseal.database.access import Access, open_access
 from postseal.database.embedded import Home, home_of
 from postseal.database.pool import Database, Part, conninfo_for
 from postseal.errors import StartupError
+from postseal.private_files import exists
 from postseal.process import defer_signals, explaining_forced_exit, run_until_signal
 from postseal.settings import Settings, load_settings
 from postseal.wire.envelope import KEYID
@@ -103,14 +104,13 @@ def open_session(
 
 def _require_same_database(named: Settings, used: Settings) -> None:
     """Keep the environment from redirecting a command whose options name a database."""
-    # Beside an external database, a data directory may contain only the keys.
-    is_embedded = named.data_dir and (used.database_url is None or os.path.lexists(Home(home_of(named)).data))
+    # Beside an external database, a data directory may contain only the keys. If it is unreadable, `exists` raises.
+    is_embedded = named.data_dir and (used.database_url is None or exists(Home(home_of(named)).data))
     if (named.database_url or is_embedded) and describe_database(named) != describe_database(used):
         raise StartupError(
             f"The options and the environment name different databases: {describe_database(named)} and "
-            f"{describe_database(used)}. For the first, name it in a file for --config, and unset "
-            "POSTSEAL_DATABASE_URL and POSTSEAL_DATA_DIR. For the second, omit the option, or name its file "
-            "in POSTSEAL_CONFIG."
+            f"{describe_database(used)}. To use the first, pass it with --config, and unset POSTSEAL_DATABASE_URL and "
+            "POSTSEAL_DATA_DIR. To use the second, omit --data-dir, and replace --config with POSTSEAL_CONFIG."
         )
 
 

@@ -154,7 +154,7 @@ class Supervisor:
 
         Raises StartupError if a child fails its first start, and SystemExit if the shutdown had to kill a child.
         """
-        _remove_stale_metrics(Path(MEMORY_FOLDER))  # They may be what fills it.
+        _remove_stale_metrics(Path(MEMORY_FOLDER))  # This frees space before the check below.
         # Metrics files on a disk could block a child, or crash it when the disk is full.
         parent = MEMORY_FOLDER if _has_room(MEMORY_FOLDER, self._count * METRICS_BYTES) else tempfile.gettempdir()
         _remove_stale_metrics(Path(parent))

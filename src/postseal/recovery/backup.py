@@ -66,7 +66,7 @@ GZIP = 16 + zlib.MAX_WBITS  # selects the gzip format in zlib
 COMPRESSION = 1  # the fastest level, because signatures and digests hardly compress
 LOCK_WAIT_MS = 60_000
 MAX_MANIFEST_BYTES = 16 * 1024 * 1024
-NOT_EMPTY = "The database {} is not empty. Restore into a new database, or unset database_url and use a new --data-dir."
+NOT_EMPTY = "The database {} is not empty. Restore into a new database, or use a new --data-dir without database_url."
 FOREIGN_TABLE = (
     "The role {role} may not use postseal.{name}, which belongs to {owner}. "
     "If it is not part of postseal, drop it or move it to another schema. Otherwise make {role} its owner."
