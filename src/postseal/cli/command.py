@@ -104,7 +104,7 @@ def open_session(
 
 def _require_same_database(named: Settings, used: Settings) -> None:
     """Keep the environment from redirecting a command whose options name a database."""
-    # Beside an external database, a data directory may contain only the keys. If it is unreadable, `exists` raises.
+    # Beside an external database, a data directory may contain only the keys. An unreadable directory raises.
     is_embedded = named.data_dir and (used.database_url is None or exists(Home(home_of(named)).data))
     if (named.database_url or is_embedded) and describe_database(named) != describe_database(used):
         raise StartupError(

@@ -75,7 +75,7 @@ MaxPending = Annotated[
 
 
 # Conditions on `destinations d` and `destination_health h`.
-IN_USE: LiteralString = "(d.disabled_at IS NULL OR d.disabled_reason = 'gone')"  # No operator has turned it off.
+IN_USE: LiteralString = "(d.disabled_at IS NULL OR d.disabled_reason = 'gone')"  # not disabled by an operator
 FAILING: LiteralString = """(
     h.failing_since IS NOT NULL
     AND (

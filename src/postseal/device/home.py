@@ -266,7 +266,7 @@ class Home:
             raise file_error(self.root, "read", error) from None
 
     def is_absent(self) -> bool:
-        """Whether an enrolled home's files are gone. Its disk may return, and hide what was written meanwhile."""
+        """Whether an enrolled home's files are gone. Mounting its disk again would hide any new files."""
         with suppress(HomeUnusable):
             return self.is_new()
         return False
