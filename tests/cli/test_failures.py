@@ -452,3 +452,11 @@ def test_a_tenant_is_not_deleted_or_moved_if_two_databases_may_be_meant(
     (tmp_path / "data").mkdir()
     for option in (["--config", file], ["--data-dir", tmp_path]):
         assert "name different databases" in cli("tenant", *words.split(), *option).why
+
+
+def test_a_data_directory_that_cannot_be_examined_stops_the_command(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("POSTSEAL_DATABASE_URL", "postgresql://127.0.0.1:1/d")
+    (tmp_path / "data").symlink_to("x" * 300)  # Unlike a missing permission, this error also applies to root.
+    assert "File name too long" in cli("tenant", "delete", "acme", "--reason", "moved", "--data-dir", tmp_path).why

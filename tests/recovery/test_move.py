@@ -456,6 +456,8 @@ async def test_a_source_from_before_the_move_does_not_silently_replace_the_copy(
     await replace(cells, is_source_outdated=keeps_copy, is_forced=not keeps_copy).move()
     assert cells.active() == [cells.target]
     assert rows_of(cells.target) == (newer if keeps_copy else older)
+    if keeps_copy:  # The restored source may have used further sequences, so the destinations must skip ahead.
+        assert not execute(cells.target, "SELECT FROM destinations WHERE tenant = 'acme' AND timeline > 0")
 
 
 async def test_a_forgotten_copy_does_not_replace_a_legal_hold(cells: Cells) -> None:
