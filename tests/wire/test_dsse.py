@@ -73,6 +73,8 @@ def test_payload_bounds_are_inclusive(length: int):
     body = wrap(signed.payload, signed.keyid, signed.signature)
     assert unwrap(body) == signed
     assert len(body) <= MAX_ENVELOPE_BYTES
+    with pytest.raises(Refused, match=f"the payload has {length} bytes"):
+        unwrap(body, length - 1)
 
 
 def test_securesystemslib_reads_and_verifies_us():

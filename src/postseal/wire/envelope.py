@@ -16,7 +16,7 @@ import math
 import re
 from decimal import Decimal
 from functools import cache
-from typing import Any, cast
+from typing import Any, AnyStr, Generic, cast
 
 import msgspec
 
@@ -52,18 +52,19 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     identity: bytes  # the event identity: SHA-256 of `signed_bytes`
 
 
-class _Signature(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _Signature(msgspec.Struct, Generic[AnyStr], frozen=True, forbid_unknown_fields=True):
     keyid: str
-    sig: str
+    sig: AnyStr
 
 
-class _Outer(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    payload: str
+class _Outer(msgspec.Struct, Generic[AnyStr], frozen=True, forbid_unknown_fields=True, rename="camel"):
+    payload: AnyStr
     payload_type: str
-    signatures: tuple[_Signature]
+    signatures: tuple[_Signature[AnyStr]]
 
 
-_OUTER = msgspec.json.Decoder(_Outer)
+_OUTER = msgspec.json.Decoder(_Outer[str])
+_DECODED_OUTER = msgspec.json.Decoder(_Outer[bytes])  # msgspec reads and writes bytes as base64.
 
 
 def pae(payload_type: str, payload: bytes) -> bytes:
@@ -74,6 +75,28 @@ def pae(payload_type: str, payload: bytes) -> bytes:
 
 def unwrap(body: bytes, max_payload_bytes: int = MAX_PAYLOAD_BYTES) -> Envelope:
     """Parse an envelope without verifying its signature. Raises Refused (`envelope_malformed`, `body_too_large`)."""
+    return _unwrap_compact(body, max_payload_bytes) or _unwrap_any(body, max_payload_bytes)
+
+
+def _unwrap_compact(body: bytes, max_payload_bytes: int) -> Envelope | None:
+    """Parse a valid envelope in the form that `wrap` writes, or return None. One comparison proves the spelling."""
+    try:
+        outer = _DECODED_OUTER.decode(body)
+    except (ValueError, RecursionError):
+        return None
+    payload, [signature] = outer.payload, outer.signatures
+    if (
+        outer.payload_type == PAYLOAD_TYPE
+        and KEYID.fullmatch(signature.keyid)
+        and 0 < len(payload) <= max_payload_bytes
+        and len(signature.sig) == ed25519.SIGNATURE_BYTES
+        and msgspec.json.encode(outer) == body
+    ):
+        return _envelope(payload, signature.keyid, signature.sig, pae(PAYLOAD_TYPE, payload))
+    return None
+
+
+def _unwrap_any(body: bytes, max_payload_bytes: int) -> Envelope:
     try:
         outer = _OUTER.decode(body)
     except (ValueError, RecursionError):
