@@ -472,7 +472,8 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
     device("send", "heartbeat", HEARTBEAT)
     assert device("sync", "--retry-for", 0).why == (
         "postseal: 127.0.0.1 cannot be reached: Connection refused; pending here: 1."
-        " Sync again. If this persists, check this machine's network, and look for a gateway's rate limit.\n"
+        " Sync again. If this persists, check that the service is running,"
+        " and look for a firewall or a gateway's rate limit.\n"
     )
 
 

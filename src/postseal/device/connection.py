@@ -584,7 +584,7 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool, sch
         advice = f"{RETRIES} {remedy}, and look for {causes}."
         return TimedOut(f"{host} cannot be reached: the response timed out", advice=advice)
     elif isinstance(error, ConnectionError | ssl.SSLEOFError):
-        remedy += ", and look for a gateway's rate limit"
+        remedy = "check that the service is running, and look for a firewall or a gateway's rate limit"
     elif isinstance(error, ssl.SSLCertVerificationError):
         remedy = advise_on_cert_file() or (
             "check the host name in the URL, this machine's clock, and whether the network has a login page."
