@@ -454,6 +454,24 @@ def test_a_tenant_is_not_deleted_or_moved_if_two_databases_may_be_meant(
         assert "name different databases" in cli("tenant", *words.split(), *option).why
 
 
+def test_a_mistyped_data_directory_does_not_select_the_external_database(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("POSTSEAL_DATABASE_URL", "postgresql://127.0.0.1:1/d")
+    option = ("--data-dir", tmp_path / "missing")
+    assert "Check --data-dir" in cli("tenant", "delete", "acme", "--yes", "--reason", "moved", *option).why
+    assert "127.0.0.1" in (why := cli("migrate", *option).why)
+    assert "Check --data-dir" not in why
+
+
+def test_a_refused_archive_leaves_no_embedded_database(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.delenv("POSTSEAL_DATABASE_URL", raising=False)
+    assert "not a complete archive" in cli("restore", "--from", tmp_path / "typo", "--data-dir", tmp_path / "new").why
+    assert not (tmp_path / "new").exists()
+
+
 def test_a_data_directory_that_cannot_be_examined_stops_the_command(
     cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

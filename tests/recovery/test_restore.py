@@ -30,6 +30,7 @@ from postseal.recovery import backup as module
 from postseal.recovery.backup import (
     MANIFEST,
     back_up,
+    check_archive,
     hash_file,
     list_files,
     read_manifest,
@@ -240,7 +241,7 @@ def test_changing_the_archive_during_restore_cannot_alter_loaded_data(
 
     monkeypatch.setattr(module, "require_unused", change)
     with pytest.raises(ArchiveError, match="was changed during the restore"):
-        restore(access, archive, "os:tester", sha256=read_manifest(taken).sha256.upper())
+        restore(access, archive, "os:tester", checked=check_archive(archive, read_manifest(taken).sha256.upper()))
     assert is_unused(access)
 
 

@@ -128,7 +128,8 @@ def _switch_user(user: str) -> None:
         if event == "subprocess.Popen":
             sys.exit(
                 f"postseal: This command cannot start {arguments[0]}, because the user {user} could read the database"
-                " login from it. Unset POSTSEAL_DATABASE_URL and PGPASSWORD."
+                " login from it. Unset POSTSEAL_DATABASE_URL and PGPASSWORD. If the command uses an embedded database,"
+                " you can instead start that database first, with `postseal serve`."
             )
 
     if os.environ.keys() & {"POSTSEAL_DATABASE_URL", "PGPASSWORD"}:

@@ -35,6 +35,8 @@ class Session:
 
     settings: Settings
     as_json: bool
+    is_data_dir_ambiguous: bool = False
+    """Whether --data-dir was given, although the environment or a file selects an external database."""
 
     @property
     def account(self) -> str:
@@ -51,9 +53,14 @@ class Session:
 
         Few commands pass `migrates`, because a migration cannot be undone and an older release may still be serving.
         """
+        home = home_of(self.settings)
+        if self.is_data_dir_ambiguous and not (creates or exists(home)):
+            raise StartupError(
+                f"The folder {home} does not exist. Check --data-dir. To use {describe_database(self.settings)}, "
+                "omit the option or create the folder."
+            )
 
         def explain() -> None:
-            home = home_of(self.settings)
             say(f"the embedded database in {home} may still run. Unless it is in use, the next command stops it")
 
         log = structlog.get_logger()
@@ -99,7 +106,8 @@ def open_session(
     if (config or data_dir) and not database_url:
         without_database = dict.fromkeys(("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR"), "")
         _require_same_database(load_settings({**os.environ, **without_database}, config, overrides), settings)
-    return Session(settings, as_json)
+    is_ambiguous = bool(data_dir and settings.database_url and not database_url)
+    return Session(settings, as_json, is_data_dir_ambiguous=is_ambiguous)
 
 
 def _require_same_database(named: Settings, used: Settings) -> None:

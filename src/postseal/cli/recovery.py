@@ -111,16 +111,18 @@ def restore_database(
     ] = False,
 ) -> None:
     """Restore an archive into an unused database and verify it. All rows are restored or none."""
-    from postseal.recovery.backup import restore
+    from postseal.recovery.backup import check_archive, restore
 
     archive = archive.expanduser().absolute()
+    # Check first, so that a refused archive leaves no empty embedded database behind.
+    manifest = check_archive(archive, sha256)
     # `restore` migrates only an unused database.
     with (
         explaining_interruption(partial(say, RESTORE_INTERRUPTED)),
         session.access(as_owner=True, creates=True) as access,
     ):
-        restored = restore(access, archive, session.account, sha256=sha256, allow_violations=allow_violations)
-    manifest, report = restored.manifest, restored.report
+        restored = restore(access, archive, session.account, checked=manifest, allow_violations=allow_violations)
+    report = restored.report
     for name in restored.skipped:
         say(f"warning: {name} is not part of postseal's schema, so it was not restored. Its data stays in the archive.")
     result = {

@@ -374,14 +374,8 @@ class Restored:
     report: Report
 
 
-def restore(
-    access: Access, archive: Path, account: str, *, sha256: str | None = None, allow_violations: bool = False
-) -> Restored:
-    """Restore an archive, and audit the restore as an action of `account`.
-
-    Raises ArchiveError if the database is in use, or if the archive is damaged, does not match `sha256`, or violates an
-    invariant without `allow_violations`. Raises Unavailable if the outcome of the commit is unknown.
-    """
+def check_archive(archive: Path, sha256: str | None = None) -> Manifest:
+    """Return an archive's manifest. Raises ArchiveError for damage, another SHA-256 or another schema version."""
     manifest = read_manifest(archive)
     if sha256 is not None and sha256.lower() != manifest.sha256:
         raise ArchiveError(f"{archive} has the SHA-256 {manifest.sha256}, not the given one. It is another archive.")
@@ -396,6 +390,18 @@ def restore(
             f"{archive} has schema version {theirs}, newer than this release's {ours}. Upgrade postseal first."
         )
     check_files(archive, manifest)
+    return manifest
+
+
+def restore(
+    access: Access, archive: Path, account: str, *, checked: Manifest | None = None, allow_violations: bool = False
+) -> Restored:
+    """Restore an archive, and audit the restore as an action of `account`. `checked` is from `check_archive`.
+
+    Raises ArchiveError if the database is in use, or if the archive is damaged or violates an invariant without
+    `allow_violations`. Raises Unavailable if the outcome of the commit is unknown.
+    """
+    manifest = checked or check_archive(archive)
     require_unused(access)
     with reporting_slow_commit():
         with connect_at_startup(access.owner) as connection, connection.transaction():
