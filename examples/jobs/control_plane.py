@@ -11,7 +11,7 @@ db.executescript("""
     CREATE TABLE IF NOT EXISTS jobs (agent, job, memory_gb, log, PRIMARY KEY (agent, job));
     CREATE TABLE IF NOT EXISTS cursor AS SELECT 0 AS position, '' AS feed_check;
 """)
-ADVANCE = "UPDATE cursor SET position = ?, feed_check = ? WHERE position < ?"
+ADVANCE = "UPDATE cursor SET position = ?, feed_check = ? WHERE position = ? AND feed_check = ?"
 position, check = db.execute("SELECT * FROM cursor").fetchone()
 
 with (
@@ -21,8 +21,9 @@ with (
     for event in feed:
         agent, data = event.device, event.data
         with db:  # One transaction stores the position and the event's effect.
-            if not db.execute(ADVANCE, (event.position, event.check, event.position)).rowcount:
-                continue  # Another copy of this program has handled the event.
+            if not db.execute(ADVANCE, (event.position, event.check, position, check)).rowcount:
+                raise SystemExit("Another copy of this program has moved the cursor.")
+            position, check = event.position, event.check
             if event.kind == "job.status":
                 job = data["job"]
                 db.execute("REPLACE INTO jobs VALUES (?, ?, ?, ?)", (agent, job, data["memoryGb"], data["log"]))

@@ -38,8 +38,10 @@ with Feed(URL, environ["CONSUMER"], project="apollo", kind="job.status", after=p
     for event in feed:
         with Session.begin() as session:
             cursor = session.scalars(select(Cursor).with_for_update()).one()
-            if event.position > cursor.position:
-                reports = session.get(Reports, event.device) or Reports(agent=event.device, count=0)
-                reports.count += 1
-                session.add(reports)
-                cursor.position, cursor.feed_check = event.position, event.check
+            if (cursor.position, cursor.feed_check) != (position, check):
+                raise SystemExit("Another copy of this program has moved the cursor.")
+            reports = session.get(Reports, event.device) or Reports(agent=event.device, count=0)
+            reports.count += 1
+            session.add(reports)
+            position, check = event.position, event.check
+            cursor.position, cursor.feed_check = position, check

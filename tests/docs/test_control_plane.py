@@ -134,7 +134,16 @@ def test_events_count_once_despite_a_kill_and_two_copies(deployment: Deployment,
                 events = list(feed)
             until(lambda: db.execute("SELECT position FROM feed_cursor").fetchone() == (events[-1].position,))
             assert db.execute("SELECT sum(count) FROM reports").fetchone() == (len(events),)
-            assert (one.poll(), other.poll()) == (None, None)
+            until(lambda: {one.poll(), other.poll()} == {None, 1})
+
+            # After a restore, the stored position can belong to another event than the one that this copy has read.
+            db.execute("UPDATE feed_cursor SET feed_check = 'lost'")
+            db.commit()
+            with Device(deployment.folder / "agent-1") as device:
+                device.send("job.status", {"job": 3, "memoryGb": 0.5, "log": "again"})
+                device.sync()
+            assert (one.wait(ENDED_S), other.wait(ENDED_S)) == (1, 1)
+            assert db.execute("SELECT * FROM feed_cursor").fetchone() == (events[-1].position, "lost")
 
 
 def test_the_readme_sends_reads_and_cancels(deployment: Deployment):
