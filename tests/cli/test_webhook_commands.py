@@ -29,3 +29,13 @@ def test_documented_commands_succeed(on_database: Cli, access: Access, tmp_path:
     mistyped = on_database("webhook", "create", "acme", "apollo", "c", "--url", "https://example.com/", "--kind", "x.y")
     assert re.search(r"^warning .* the kind 'x.y' exists", mistyped.text, re.MULTILINE)
     assert not re.search("whsec_|example.com", on_database("audit", "list", "acme", "--json").text)
+
+
+def test_a_subscription_that_appears_after_the_lock_gets_no_webhook(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """Another caller could delete the unlocked subscription, and the command then failed with an internal error."""
+    new_tenant(access)
+    assert on_database("subscription", "create", "acme", "apollo", "a").code == 0
+    monkeypatch.setattr("postseal.feed.subscriptions.LOCK", "SELECT WHERE false")
+    assert "just created" in on_database("webhook", "create", "acme", "apollo", "a", "--url", "https://a.example/").why

@@ -91,8 +91,10 @@ async def create_webhook(operator: Operator, request: NewWebhook) -> CreatedWebh
     destinations.require_valid_url(operator, request.url)
     feed, name = FeedKey(operator.tenant, request.project), request.subscription
     settings = SubscriptionSettings(start=request.start or "start", device=request.device, kind=request.kind)
-    await operator.execute(subscriptions.LOCK, request)
+    is_locked = await operator.execute(subscriptions.LOCK, request)
     found, is_new = await subscriptions.ensure(operator.connection, feed, name, settings, account=operator.account)
+    if not (is_locked or is_new):
+        raise AdminError(Reason.CONFLICT, f"another caller has just created subscription {name!r}: try again")
     if not await operator.execute(INSERT, request):
         raise AdminError(Reason.CONFLICT, f"subscription {name!r} has a webhook: use `postseal webhook change`")
     if request.start is not None and not is_new:
