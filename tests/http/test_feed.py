@@ -112,6 +112,11 @@ def test_a_filter_warns_until_its_tenant_has_the_kind(project: Project):
     assert ["warning" in each.get("events?kind=job.status").document for each in (project, other)] == [False, True]
 
 
+def test_a_filter_warns_of_a_device_that_the_project_does_not_have(project: Project):
+    assert "warning" not in project.get(f"events?device={project.a.name}").document
+    assert "has the device 'typo'" in project.get("events?device=typo").document["warning"]
+
+
 def test_idle_polls_look_up_an_existing_kind_once(project: Project, monkeypatch: pytest.MonkeyPatch):
     """Regression: each empty page cost another transaction."""
     monkeypatch.setattr("postseal.http.feed.read_kind_names", lookup := AsyncMock(return_value=["job.status"]))

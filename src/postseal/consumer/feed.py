@@ -87,7 +87,7 @@ class _Reader:
             subscription: The name under which the service keeps the cursor. It is created if necessary.
             after: The last position that is already handled. An existing subscription continues at its own cursor.
             check: The `check` of the event at `after`, to detect a restore of the service's database.
-            device: Read only this device's events.
+            device: Read only this device's events. If the device does not exist yet, a warning is logged.
             kind: Read only events of this kind. If the kind does not exist yet, a warning is logged.
             partition: `(i, n)` reads the i-th of n groups of devices, counting from 1.
             verify: Verify each event's signature in this process too.
@@ -221,7 +221,8 @@ class _Reader:
         self._transport.closed.wait(self._next_read_s - time.monotonic())
         started_s = time.monotonic()
         expects_ack = self._reader is not None and self._fetched.position > self._saved_position
-        may_warn = self._filters["kind"] and not self._is_at_head  # A long poll would delay the page's warning.
+        is_filtered = self._filters["kind"] or self._filters["device"]
+        may_warn = is_filtered and not self._is_at_head  # A long poll would delay the page's warning.
         wait_s = 0 if not self._follow else ACK_INTERVAL_S if expects_ack or may_warn else LONG_POLL_S
         query = {
             "after": self._fetched.position,

@@ -70,7 +70,7 @@ class FeedPage(Result):
     next: int
     check: str
     head: int
-    warning: Annotated[str, doc("Set on an empty last page if the filter's kind does not exist.")] | UnsetType = UNSET
+    warning: Annotated[str, doc("Set on an empty last page if the kind or device does not exist.")] | UnsetType = UNSET
 
 
 class Selection(Struct, frozen=True):
@@ -280,8 +280,8 @@ class FeedReader:
             self.permits += min(limit - 1, positions) / RANGES_PER_PERMIT
         advice = (
             "After a restore or a failover of the database, restart the reader. Without a subscription, read again "
-            "from position 0, or from a position that you reached before the lost changes. Skip the eventIds that you "
-            "know."
+            "from position 0, or from a position that you reached before the lost changes. Clear the stored `check`, "
+            "and skip the eventIds that you know."
         )
         if after > head:
             raise Refused(Reason.POSITION_LOST, f"The feed ends at position {head}, before {after}. {advice}")

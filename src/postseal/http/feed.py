@@ -37,6 +37,7 @@ from postseal.http.routing import (
     json_response,
 )
 from postseal.limits import Cache
+from postseal.registry import streams
 from postseal.registry.authentication import CALL_PERMITS, RateLimited, Role
 from postseal.registry.feed import FeedKey
 from postseal.registry.kinds import read_kind_names
@@ -107,7 +108,9 @@ class FeedEndpoints:
     def __init__(self, service: Service) -> None:
         self._service = service
         # Saves a query in each idle poll. A stale entry only delays the warning about a removed kind.
-        self._known_kinds = Cache[tuple[str, str], bool](entries=10_000, ttl_s=600, clock=time.monotonic)
+        self._valid_filters = Cache[tuple[FeedKey, str | None, str | None], bool](
+            entries=10_000, ttl_s=600, clock=time.monotonic
+        )
 
     def routes(self, router: Router) -> list[Route]:
         """Return the routes."""
@@ -247,22 +250,26 @@ class FeedEndpoints:
                 waiter.after = page.next
         return page
 
-    async def _is_unknown_kind(self, request: ApiRequest[Any, Nothing], kind: str) -> bool:
-        tenant = request.caller.tenant
-        if kind in BUILT_IN_KINDS or kind in self._service.kinds or self._known_kinds.peek((tenant, kind)):
-            return False
+    async def _describe_unknown_name(self, request: ApiRequest[Any, Nothing], selection: Selection) -> str | None:
+        """Return a warning if a filter names an unknown kind or device. Both can be added later, so it is no error."""
+        feed, kind, device = _feed(request), selection.kind, selection.device
+        if not (kind or device) or self._valid_filters.peek((feed, kind, device)):
+            return None
         with suppress(Unavailable):  # The page is valid without a warning.
-            if kind not in await self._transact(request, partial(read_kind_names, tenant=tenant)):
-                return True
-            self._known_kinds.put((tenant, kind), value=True)
-        return False
+            is_tenants = kind and kind not in BUILT_IN_KINDS and kind not in self._service.kinds
+            if is_tenants and kind not in await self._transact(request, partial(read_kind_names, tenant=feed.tenant)):
+                return f"no new event matches until the kind {kind!r} exists: see `postseal kind list`"
+            if device and not await self._transact(request, lambda connection: streams.find(connection, *feed, device)):
+                return f"no new event matches until the project has the device {device!r}: see `postseal device list`"
+            self._valid_filters.put((feed, kind, device), value=True)
+        return None
 
     async def _respond(self, request: ApiRequest[Any, Nothing], selection: Selection, page: FeedPage) -> Response:
         self._service.metrics.feed_items.inc(len(page.items))
         if CLOUDEVENTS not in request.headers.get("accept", "").lower():
-            kind, is_idle = selection.kind, not page.items and page.next == page.head
-            if kind and is_idle and await self._is_unknown_kind(request, kind):  # No error: it can be added later.
-                page.warning = f"no new event matches until the kind {kind!r} exists: see `postseal kind list`"
+            is_idle = not page.items and page.next == page.head
+            if is_idle and (warning := await self._describe_unknown_name(request, selection)):
+                page.warning = warning
             return json_response(page)
         cursor = (b"postseal-next", b"%d" % page.next), (b"postseal-check", page.check.encode())
         body = encode_cloudevents(_feed(request), page.items)
