@@ -44,6 +44,20 @@ def test_cloned_device_stops_until_told_to_continue(plane: Plane, home: Path, tm
     assert kept > sent.keys() | cloned.keys()
 
 
+def test_a_replay_floor_does_not_hide_a_clone(plane: Plane, home: Path, opened: Opened):
+    """Regression: after archiving had raised the floor, the clone renumbered its conflicts above the floor too."""
+    shutil.copytree(home, home.with_name("clone"))
+    device, clone = opened(home), opened(home.with_name("clone"))
+    send(device, 1, 2, 3)
+    device.sync()
+    plane.raise_floor("sensor", 1)
+    send(clone, 4, 5, 6)
+    assert clone.sync().blocked == {PROJECT: "sequence_conflict"}
+    clone.recover()
+    clone.sync()
+    assert sorted(plane.numbers("sensor")) == [1, 2, 3, 4, 5, 6]
+
+
 def test_a_replaced_unit_leaves_the_commands_to_its_successor(plane: Plane, opened: Opened, tmp_path: Path):
     """Regression: the old unit ran the commands, and could not send their results."""
     plane = plane.with_tenant(PROJECT, "zeus")

@@ -525,12 +525,15 @@ class Outbox:
         if self._store.query(select, reason, project, if_behind):  # Every sync repeats this, and a write is slow.
             self._store.write(update, reason, project, if_behind)
 
-    def resume_at(self, project: str, sequence: int) -> None:
-        """Continue at the service's next sequence. Pending events keep their bytes, so duplicates are recognised."""
+    def resume_at(self, project: str, sequence: int, *, expects_conflicts: bool = False) -> None:
+        """Continue at the service's next sequence. Pending events keep their bytes, so duplicates are recognised.
+
+        With `expects_conflicts`, a conflict at an earlier sequence renumbers the event instead of revealing a clone.
+        """
         update = """
-            UPDATE streams SET next = max(next, ?1), overtaken_below = max(overtaken_below, ?1), blocked = NULL
+            UPDATE streams SET next = max(next, ?1), overtaken_below = max(overtaken_below, ?3), blocked = NULL
             WHERE project = ?2"""
-        self._store.write(update, sequence, project)
+        self._store.write(update, sequence, project, sequence if expects_conflicts else 0)
 
     def prune(self, project: str, now_ms: int) -> None:
         """Delete the acknowledged events beyond RETENTION_S, RETAINED_EVENTS or RETAINED_BYTES, and shrink the file."""

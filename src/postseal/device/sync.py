@@ -257,7 +257,7 @@ class Syncer:
         """Unblock every stream and continue after the service's highest sequence. The caller holds `syncing`."""
         for stream in self._outbox.streams(with_retained=True):
             if (remote := fetch_stream(http, self._store, stream.project)) is not None:
-                self._outbox.resume_at(stream.project, remote.highest + 1)
+                self._outbox.resume_at(stream.project, remote.highest + 1, expects_conflicts=True)
                 self._home.conditions.clear(f"project {stream.project}")
 
     def _run_jobs(
