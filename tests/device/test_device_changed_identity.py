@@ -4,6 +4,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -177,3 +178,32 @@ def test_a_change_during_the_check_of_a_fleet_code_does_not_fail_it(
     monkeypatch.setattr(enrolment, "_ask_within", rename_first)
     enrolment.enrol(Home(home), url=plane.url, tenant=plane.tenant, device="", code=f"{FLEET_CODE_PREFIX}code")
     assert Device.inspect(home).identity.device == "renamed"
+
+
+@pytest.mark.parametrize("is_moved", [True, False], ids=["moved", "deleted"])
+def test_a_running_handler_writes_nothing_into_a_home_that_replaced_its_own(
+    plane: Plane, home: Path, device: Device, is_moved: bool
+):
+    """Regression: the enrolment did not see the receiver's lock, and the result reached the new tenant's feed."""
+    other, refusals = plane.with_tenant(), list[str]()
+    other.enrol(home.with_name("new"), "sensor")
+
+    def handle(_command: object) -> dict[str, str]:
+        home.rename(home.with_name("old")) if is_moved else shutil.rmtree(home)
+        home.with_name("new").rename(home)
+        try:
+            send(device, 1)
+        except HomeUnusable as error:
+            refusals.append(error.problem)
+        return {"secret": "canary"}
+
+    plane.deliver("sensor")
+    with suppress(HomeUnusable):
+        device.receive(handle)
+    assert b"canary" not in (home / "results").read_bytes()
+    send(device, 2)
+    device.sync()
+    assert device.receive(handle).claimed == 0
+    assert [each["data"]["kind"] for each in other.retained("sensor").values()] == ["heartbeat"]
+    assert ["now holds another device" in problem for problem in refusals] == [True]
+    assert not device.status().conditions

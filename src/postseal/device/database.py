@@ -213,8 +213,8 @@ class Checksum:
         self._source: tuple[sqlite3.Connection, int] | None = None  # The connection and its `data_version`.
         self._expires_s = 0.0
 
-    def verify(self, database: sqlite3.Connection, *, rereads: bool = False) -> None:
-        """Raise Damaged if the identity or a project has changed without a transaction."""
+    def verify(self, database: sqlite3.Connection, *, rereads: bool = False) -> list[repair.Row]:
+        """Return the table `device`. Raises Damaged if the identity or a project has changed without a transaction."""
         source = (database, database.execute("PRAGMA data_version").fetchone()[0])
         if rereads or source != self._source or time.monotonic() >= self._expires_s:
             self._read_projects(database)
@@ -223,6 +223,7 @@ class Checksum:
         if stored not in (repair.NO_CHECKSUM, actual):
             raise Damaged
         self._source = source
+        return device
 
     def update(self, database: sqlite3.Connection, *, rereads: bool) -> tuple[repair.Snapshot, bool]:
         """Store the checksum at the end of a write transaction. Return a snapshot, and whether the checksum changed.

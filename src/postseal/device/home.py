@@ -70,7 +70,7 @@ DISK_ADVICE: Final = {
 }
 
 condition_log: Final = get_logger("postseal.device.conditions")
-_attempts: Final = dict[Path, list[object]]()  # This process's attempts to lock each file. Only the first opens it.
+_attempts: Final = dict[Path, list["_Attempt"]]()  # This process's attempts to lock each file. Only the first opens it.
 system.register_at_fork(after_in_child=_attempts.clear)
 
 Activity = Literal["syncing", "receiving", "renewing", "reconfiguring"]
@@ -80,6 +80,12 @@ T = TypeVar("T")
 
 class IdentityChanged(Exception):
     """The home has become another device, so the call must start again. This is no failure, and is never reported."""
+
+
+class HomeReplaced(HomeUnusable):
+    """Another device's home has taken the folder's place, while this process still works for the previous device."""
+
+    code = "home_replaced"
 
 
 def interruptible(function: Callable[P, Generator[T]]) -> Callable[P, AbstractContextManager[T]]:
@@ -300,8 +306,8 @@ class Home:
         """Close the directory to other users if possible. A restore may have lost its mode."""
         with suppress(OSError):
             # A shared folder may have been named by mistake. It has no database, or is sticky like /tmp.
-            is_own = exists(self.database) and not self.root.stat().st_mode & stat.S_ISVTX
-            close_to_group(self.root, and_others=is_own)
+            if any(self.root.glob(f"{self.database.name}*")):
+                close_to_group(self.root, and_others=not self.root.stat().st_mode & stat.S_ISVTX)
 
     def show_activity(self, activity: str) -> None:
         """Reset `idle_s`. The file is not opened, because closing it would release its lock."""
@@ -413,6 +419,18 @@ class Home:
         return None
 
 
+class _Attempt:
+    """A thread that is taking or holding a FileLock."""
+
+    held: tuple[Path, os.stat_result] | None = None  # The file of an activity's lock, once the thread has the lock.
+
+
+def has_lost_lock(folder: Path) -> bool:
+    """Whether this process runs an activity whose lock file has since been deleted or replaced. Raises OSError."""
+    held = [attempt.held for attempts in _attempts.copy().values() for attempt in attempts[:1] if attempt.held]
+    return not all(exists(file) and os.path.samestat(file.stat(), was) for file, was in held if file.parent == folder)
+
+
 class FileLock:
     """A lock between processes and threads. `explain` may replace its errors.
 
@@ -424,7 +442,7 @@ class FileLock:
         self, file: Path, explain: Callable[[OSError], Exception] = lambda error: error, *, records_holder: bool = False
     ) -> None:
         self._file = file.parent.resolve() / file.name  # `open_private` must see a link in the file's place.
-        self._explain, self._records_holder = explain, records_holder
+        self._given_path, self._explain, self._records_holder = file, explain, records_holder
         self.holder_pid = self.held_since_s = 0  # The holder that the last failed attempt found, if known.
         self.refused_since_s = math.inf  # Since then, every attempt has found another process's lock.
 
@@ -455,13 +473,15 @@ class FileLock:
         """
         stop, deadline_s = stop or threading.Event(), time.monotonic() + timeout_s
         while not stop.is_set():
-            attempts, attempt, descriptor = _attempts.setdefault(self._file, []), object(), None
+            attempts, attempt, descriptor = _attempts.setdefault(self._file, []), _Attempt(), None
             # A signal handler can raise after any call. So the outer `finally` blocks each make one built-in call.
             try:
                 attempts.append(attempt)
                 try:
                     descriptor = open_private(self._file) if attempts[0] is attempt else None
                     is_locked = descriptor is not None and self._try_lock(descriptor, is_probe)
+                    if descriptor is not None and is_locked and self._records_holder:
+                        attempt.held = self._given_path, os.fstat(descriptor)
                 except OSError as error:
                     reraise_interrupt(error)
                     raise self._explain(error) from None
@@ -550,7 +570,8 @@ class Conditions:
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
         process = os.getpid(), read_pid_namespace()
         condition = Condition(subject, code, text, advice, since_ms, *process, delivery, attempt)
-        if condition != previous:
+        # The new device would not clear a condition about the previous device's commands.
+        if condition != previous and (code != HomeReplaced.code or subject in ("sending", "receiving", "outbox")):
             self._write(condition)
         self._log_once(condition)  # This comes last, because the application's log may block.
 

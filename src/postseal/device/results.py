@@ -27,7 +27,7 @@ import msgspec
 
 from postseal.device.commands import Command
 from postseal.device.events import Event, EventWriter, decode_payload
-from postseal.device.home import MAX_BAD_BLOCKS, POSTPONE_S, Home, end_wait, measure_wait_s, read_file
+from postseal.device.home import MAX_BAD_BLOCKS, POSTPONE_S, Home, HomeReplaced, end_wait, measure_wait_s, read_file
 from postseal.device.identity import Identity
 from postseal.device.logs import log
 from postseal.device.outbox import Outbox
@@ -304,6 +304,8 @@ class Results:
                 self._outbox.write_result(result.event, partial(_insert, result))
                 del left[0]
                 self._on_stored()
+        except HomeReplaced:
+            is_readable = False  # The file belongs to the new device. `resume` drops the results from memory.
         except Exception as error:  # noqa: BLE001 - one result must not stop the device from sending
             if not isinstance(error, DeviceError):
                 log.exception(WAITING)

@@ -56,7 +56,9 @@ from postseal.device.home import (
     DISK_ADVICE,
     Conditions,
     FileLock,
+    HomeReplaced,
     file_error,
+    has_lost_lock,
     interruptible,
     reraise_interrupt,
     translate_disk_errors,
@@ -138,6 +140,7 @@ class Store:
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
         self._checksum = Checksum()
+        self._owner: list[object] = []  # The tenant and the device that the last transaction found.
         self._thread = threading.local()
         self._is_closed = self._was_intact = False
         self._damaged_inode: Inode = None  # The file whose repair waits for free space.
@@ -225,7 +228,7 @@ class Store:
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             try:
                 connection.execute("BEGIN IMMEDIATE")
-                self._checksum.verify(connection, rereads=durable)  # Otherwise damage would also reach the snapshot.
+                self._verify(connection, rereads=durable)  # Otherwise damage would also reach the snapshot.
                 yield connection
                 snapshot, has_changed = self._checksum.update(connection, rereads=durable)
                 if durable:
@@ -250,7 +253,7 @@ class Store:
         ):
             try:
                 connection.execute("BEGIN")
-                self._checksum.verify(connection)
+                self._verify(connection)
                 yield connection
             finally:
                 connection.rollback()
@@ -418,6 +421,19 @@ class Store:
                 if is_full(self._file, code):
                     raise disk_full(self._file)
                 raise database_error(self._file, sqlite3.SQLITE_IOERR)
+
+    def _verify(self, connection: sqlite3.Connection, *, rereads: bool = False) -> None:
+        """Raise Damaged or HomeReplaced.
+
+        An enrolment waits for running handlers and syncs. It cannot see their locks if the home was deleted first, so
+        this check keeps their results and cursors out of the new device's database.
+        """
+        rows = self._checksum.verify(connection, rereads=rereads)
+        owner = [row[name] for row in rows for name in ("tenant", "tenant_created_at_us", "device")]
+        if self._owner and owner != self._owner and has_lost_lock(self._folder):
+            problem = f"{self._folder} now holds another device, and this process still works for the previous one"
+            raise HomeReplaced(problem, "Wait until its handlers and requests have ended, or restart it.")
+        self._owner = owner
 
     def _commit_durably(self, connection: sqlite3.Connection) -> None:
         try:
