@@ -2,12 +2,14 @@
 
 import re
 from functools import partial
+from pathlib import Path
 
 import pytest
 from own_machine import HEARTBEAT, Machine, Service, invitation_code
 from ran import Cli
 
 from postseal.cli import own_device
+from postseal.device.home import Home
 
 pytestmark = pytest.mark.system
 
@@ -66,3 +68,20 @@ def test_an_invitation_that_adds_a_key_warns_about_the_old_one(device: Machine, 
     [code] = re.findall(r"--code (\S+)", invited.out)
     assert successor("init", tenant, "d1", "--url", status["url"], "--code", code).code == 0
     assert (successor("receive").code, device("receive").code) == (0, 1)
+
+
+@pytest.mark.parametrize("arguments", ["acme d1", "--code c", "--url http://127.0.0.1:1", "--keyring"])
+def test_a_recovery_refuses_the_arguments_of_an_enrolment(machine: Machine, arguments: str):
+    assert "--recover takes no" in machine("init", "--recover", *arguments.split()).err
+
+
+def test_a_folder_that_is_named_by_mistake_keeps_its_mode(machine: Machine):
+    (machine.home / "keys").mkdir(parents=True)
+    machine.home.chmod(0o775)
+    machine("status")
+    assert machine.home.stat().st_mode & 0o777 == 0o775
+
+
+@pytest.mark.parametrize(("value", "folder"), [("/state", "/state"), ("relative", "~/.local/state")])
+def test_the_default_home_does_not_depend_on_the_working_directory(value: str, folder: str):
+    assert Home(None, {"XDG_STATE_HOME": value}).root == Path(folder, "postseal/device").expanduser()

@@ -235,6 +235,8 @@ def _init(args: Namespace) -> None:
     is_repeat = False  # A boot script repeats a fleet code, and the application starts only after this command.
     if args.recover and args.restored:
         args.usage_error("use --recover after a restore of this device, or --restored after a restore of the service")
+    elif args.recover and (args.tenant or args.url or args.code or args.keyring):
+        args.usage_error("--recover takes no tenant, name, --url, --code or --keyring: omit them, or omit --recover")
     elif args.recover:
         with Device(args.home) as device:
             device.recover()

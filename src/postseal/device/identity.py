@@ -112,7 +112,7 @@ class KeyStore:
     """Private keys, in PKCS#8 files or in the system's keyring. Old keys are never deleted. Raises HomeUnusable."""
 
     def __init__(self, home: Home) -> None:
-        self._folder = home.keys
+        self._folder, self._keyring_marker = home.keys, home.keyring
         self._cache: dict[str, SigningKey] = {}
         try:
             self._keyring: Any = import_module("keyring") if exists(home.keyring) else None
@@ -274,7 +274,10 @@ class KeyStore:
                 with suppress(Exception):  # The library looks for a backend only once, but a daemon may start later.
                     keyring.backend.get_all_keyring.reset()
                     keyring.core.init_backend(keyring.core.recommended)
-            advice = "Start and unlock it, and check its backend with `keyring diagnose`."
+            advice = (
+                "Start and unlock it, and check its backend with `keyring diagnose`."
+                f" To use a key file instead, delete {self._keyring_marker} and enrol with a new code."
+            )
             raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}", advice) from None
         except BaseException as error:
             error.add_note(KEYRING_INTERRUPTED)

@@ -84,7 +84,8 @@ def state_folder(environment: Mapping[str, str]) -> Path:
     """Return the user's folder for application state. On Windows it is local, because roaming would clone a device."""
     if sys.platform == "win32":
         return Path(environment.get("LOCALAPPDATA") or "~/AppData/Local")
-    return Path(environment.get("XDG_STATE_HOME") or "~/.local/state")
+    folder = environment.get("XDG_STATE_HOME", "")  # The XDG specification says to ignore a relative path.
+    return Path(folder if folder.startswith(("/", "~")) else "~/.local/state")
 
 
 def uptime_s() -> float:
