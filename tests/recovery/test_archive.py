@@ -535,3 +535,15 @@ async def test_a_cancelled_run_publishes_no_part(history: History, monkeypatch: 
         await run
     assert written.is_set()
     assert not list((history.folder / "acme").iterdir())
+
+
+async def test_an_empty_mount_point_is_not_taken_for_the_archive(history: History):
+    history.execute(SWEEP)
+    await history.archive()
+    await history.send([b"{}"])
+    history.execute(AGE)
+    (history.folder / "acme").rename(history.folder / "unmounted")
+    with pytest.raises(StorageError, match="mount its disk"):
+        await history.archive()
+    (history.folder / "acme").mkdir()
+    assert (await history.archive()).audit_events == 1

@@ -71,6 +71,12 @@ class Folder:
             raise StorageError(f"There is no folder {root}. Create it, or mount its disk.")
         self._root = root
 
+    def require_tenant(self, tenant: str) -> None:
+        """Raise ArchiveError unless the tenant has a folder. An unmounted disk leaves an empty mount point."""
+        if not exists(folder := self._root / tenant):
+            advice = "mount its disk, copy them there, or create the folder to go on without them"
+            raise ArchiveError(f"{folder} with the earlier parts is missing: {advice}")
+
     @asynccontextmanager
     async def create(self, tenant: str, part: str) -> AsyncGenerator[Path]:
         """Yield a folder for a part's synced files, then publish the part. The caller holds the tenant's lock."""
@@ -380,6 +386,7 @@ FROM locked l WHERE s.tenant = %(tenant)s AND s.stream = l.stream
 IS_PROTECTED: LiteralString = """
 SELECT 1 FROM holds WHERE tenant = %(tenant)s UNION ALL SELECT 1 FROM fences WHERE tenant = %(tenant)s
 """
+HAS_PARTS: LiteralString = "SELECT 1 FROM archive_parts WHERE tenant = %(tenant)s LIMIT 1"
 INSERT_PART: LiteralString = "INSERT INTO archive_parts VALUES (%(tenant)s, %(part)s, %(sha256)s, %(identities)s)"
 
 
@@ -399,6 +406,8 @@ async def _archive_tenant(cell: Cell, storage: Storage, before: datetime, accoun
         after = through
         if ids is None:
             continue
+        if isinstance(storage, Folder) and await cell.query(HAS_PARTS):
+            storage.require_tenant(cell.tenant)
         manifest = await _move_part(cell, storage, {"streams": streams, "sequences": sequences, "ids": ids}, account)
         totals.parts += 1
         totals.identities += manifest.rows["identities"]
