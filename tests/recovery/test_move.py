@@ -812,3 +812,18 @@ def test_a_backup_keeps_the_number_of_its_cell(access: Access, target: Access, a
     back_up(access, archive)
     restore(target, archive, "os:ada")
     assert enrol(target).stream >> 40 == 4095
+
+
+async def test_a_copy_whose_activation_was_undone_is_activated_only_on_request(cells: Cells) -> None:
+    """Regression: the tenant had moved on to a third cell, and an abort made it active in two cells."""
+    await cells.move()
+    with as_owner(cells.source) as owner:
+        [(move_id,)] = owner.execute("SELECT move FROM fences")
+    execute(cells.target, "INSERT INTO fences (tenant, state, move, peer) VALUES ('acme', 'arriving', %s, 0)", move_id)
+    execute(cells.target, "DELETE FROM platform_audit_events WHERE detail->>'state' = 'active'")
+    for abort in (True, False):
+        with pytest.raises(AdminError, match="has undone the activation"):
+            await cells.move(abort=abort)
+    assert cells.active() == []
+    await replace(cells, is_source_outdated=True).move()
+    assert cells.active() == [cells.target]

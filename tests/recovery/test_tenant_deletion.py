@@ -216,3 +216,16 @@ async def test_a_deletion_includes_a_row_that_is_updated_meanwhile(copy: Access)
         await until_async(lambda: waits_for_lock(copy))
     await deleting
     assert rows_of(copy).keys() == {"tenants"}
+
+
+async def test_only_a_copy_in_a_move_is_deleted_in_spite_of_its_legal_holds(cells: Cells) -> None:
+    """Regression: the fence blocked the release of the holds, so only activating the outdated copy could remove it."""
+    execute(cells.source, "INSERT INTO holds VALUES ('acme', 'case', 'court', 'ada')")
+    options = ("--reason", "outdated", "--force", "--held-elsewhere")
+    assert "has a legal hold" in (await run_command(cells.source, "delete", *options)).stderr
+    await cells.stop_at("activated")
+    with pytest.raises(AdminError, match=r"legal hold.*--held-elsewhere"):
+        await delete(cells.source, is_forced=True)
+    (await run_command(cells.source, "delete", *options)).check_returncode()
+    assert rows_of(cells.source).keys() == {"tenants"}
+    assert execute(cells.source, "SELECT FROM platform_audit_events WHERE detail ? 'holds'") == 1

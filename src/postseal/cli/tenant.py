@@ -31,6 +31,7 @@ PERMANENT = "This cannot be undone, and the tenant can never return to this cell
 HOW_TO_KEEP = "To keep the tenant instead, run `postseal tenant move TENANT --abort --force`."
 FORCE_HELP = "Treat this cell's rows as current, although another cell may have the tenant."
 DISCARD_HELP = "Treat this cell's rows as outdated, and delete them without copying them."
+HELD_HELP = "With --force, delete a paused copy in spite of its legal holds. Another cell must have the held data."
 STEPS = {"deleted": "deleted the source's copy", "discarded": "deleted the target's copy"}
 
 app = Typer()
@@ -134,6 +135,7 @@ def delete_tenant(
     reason: Annotated[str, Option(metavar="TEXT", help="The reason, for the platform's audit log.")],
     yes: Annotated[bool, Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[bool, Option("--force", help="Delete the rows here even in an unfinished move.")] = False,
+    held_elsewhere: Annotated[bool, Option("--held-elsewhere", help=HELD_HELP)] = False,
 ) -> None:
     """Delete a tenant and all its data. This includes its audit events, and cannot be undone."""
     from postseal.recovery import move
@@ -142,7 +144,9 @@ def delete_tenant(
 
     async def run(access: Access) -> list[str]:
         async with open_cell(access, tenant) as cell:
-            return await move.delete_tenant(cell, session.account, reason, is_forced=force)
+            return await move.delete_tenant(
+                cell, session.account, reason, is_forced=force, is_held_elsewhere=held_elsewhere
+            )
 
     try:
         check_reason(reason)

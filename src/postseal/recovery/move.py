@@ -45,7 +45,14 @@ DRAIN_S = 30.0
 DRAIN_POLL_S = 0.02
 COPY_CHUNK_BYTES = 1024 * 1024
 BATCH_ROWS = 1_000
-IF_LOST = "If no cell has the tenant, restore its newest backup into a new database, and start the move there."
+IF_LOST = (
+    "If no cell has the tenant, restore its newest backup into a new database. "
+    "Repeat later legal holds, revocations and cancellations there, and then start the move."
+)
+REPEAT_CHANGES = (
+    "Activation serves the copy at once, without the legal holds, revocations and cancellations that came later. "
+    "So stop the target's service first, and follow the checklist in docs/recovery.md."
+)
 END_IT = "End it, then try again. Use pg_terminate_backend for a session, and ROLLBACK PREPARED otherwise."
 STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. " + END_IT
 STILL_PAUSED = "The tenant is paused, but {} is still open. " + END_IT
@@ -205,13 +212,11 @@ class Move:
         if was_activated and (is_in_target or not has_data or self.is_source_outdated):
             return True
         if fence and fence.state == "moved":
-            if copy == ("arriving", fence.move, source.number):
+            has_copy = copy == ("arriving", fence.move, source.number)
+            if has_copy and (has_data or self.is_source_outdated):
                 return True
             if not has_data:
-                raise conflict(
-                    f"Tenant {source.tenant} has no data here, and the target has no copy from this move. "
-                    f"Start from the cell where `postseal tenant list` shows it active. {IF_LOST}"
-                )
+                raise self._explain_empty_source(has_copy=has_copy)
         if (copy is None or copy.state == "leaving") and await self._is_same_tenant():
             [(here,)], [(there,)] = await source.query(ARRIVED_AT), await target.query(ARRIVED_AT)
             raise conflict(
@@ -245,6 +250,19 @@ class Move:
                 "Finish or abort that cell's move. If the copy is outdated, add --force to delete it."
             )
         return False
+
+    def _explain_empty_source(self, *, has_copy: bool) -> AdminError:
+        if has_copy:  # The source deletes its rows only after the activation.
+            return conflict(
+                f"This move was finished, but a restore or a failover has undone the activation in cell "
+                f"{self.target.number}. Run `postseal tenant list` in every other cell. If the tenant is active in "
+                "one, delete the copy with `postseal tenant delete --force`. Otherwise activate the copy: repeat the "
+                f"move with --discard-source and without --abort. {REPEAT_CHANGES}"
+            )
+        return conflict(
+            f"Tenant {self.source.tenant} has no data here, and the target has no copy from this move. "
+            f"Start from the cell where `postseal tenant list` shows it active. {IF_LOST}"
+        )
 
     async def _undo_switch(self) -> None:
         """With --force, set a switched source back to `leaving`, because its rows may be the last copy."""
@@ -349,18 +367,25 @@ class Move:
                 await target.query(advance, sequence=sequence)
 
 
-async def delete_tenant(cell: Cell, account: str, reason: str, *, is_forced: bool = False) -> list[str]:
+async def delete_tenant(
+    cell: Cell, account: str, reason: str, *, is_forced: bool = False, is_held_elsewhere: bool = False
+) -> list[str]:
     """Pause a tenant and delete its rows in one cell. Returns its logins. After any error or crash, run it again.
 
     Raises AdminError if the tenant has a legal hold, or is in an unfinished move and the deletion is not forced.
+    `is_held_elsewhere` overrides the holds of a copy in a move, because these cannot be released.
     """
     deleting, deleted = Fence("deleting", None, None), Fence("deleted", None, None)
 
     async def refuse_legal_hold() -> None:
-        if await is_on_hold(cell.connection, cell.tenant):
-            if await read_fence(cell) == deleting:
+        fence, advice = await read_fence(cell), "See `postseal hold list`."
+        is_in_move = fence and not fence.is_deletion
+        if not (is_in_move and is_held_elsewhere) and await is_on_hold(cell.connection, cell.tenant):
+            if fence == deleting:
                 await resume(cell, account)
-            raise conflict(f"Tenant {cell.tenant} has a legal hold, so nothing was deleted. See `postseal hold list`.")
+            if is_in_move:
+                advice = "If the tenant is active in another cell that has the held data, use --force --held-elsewhere."
+            raise conflict(f"Tenant {cell.tenant} has a legal hold, so nothing was deleted. {advice}")
 
     await _find_tenant(cell)
     await _list_tables(cell)  # Refuse a table of another role before the pause.
@@ -380,8 +405,9 @@ async def delete_tenant(cell: Cell, account: str, reason: str, *, is_forced: boo
     async with cell.transaction():
         # The name of a void login may now belong to another role, which the operator must not drop.
         logins = await cell.query(VALID_LOGINS)
+        holds = sorted(hold for (hold,) in await cell.query(HOLDS))
         await _delete_rows(cell, keep=("tenants",))
-        await _set_fence(cell, account, deleted, reason=reason)
+        await _set_fence(cell, account, deleted, reason=reason, **({"holds": holds} if holds else {}))
     return sorted(login for login, tenant in logins if tenant == cell.tenant)
 
 
