@@ -114,7 +114,7 @@ def test_the_reaper_spares_a_long_scan_that_is_sending_its_rows(copy: Access, mo
             pass
 
     monkeypatch.setattr("postseal.database.access.FROZEN_AFTER_S", 0)
-    monkeypatch.setattr("postseal.recovery.recover.last_rollback", scan)
+    monkeypatch.setattr("postseal.recovery.recover.find_rollback", scan)
     assert recovered(copy, writes=False).leases.total
 
 
@@ -189,6 +189,22 @@ def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out
     assert report.went_back is not None
 
 
+def test_reports_show_a_restore_that_is_not_recorded_yet(copy: Access):
+    """Regression: after a point-in-time recovery, they showed the restore before it, or none."""
+    recovered(copy)
+    with as_owner(copy) as owner:
+        owner.execute("UPDATE timelines SET server = 'earlier'")
+    report = recovered(copy, writes=False)
+    assert report.went_back == report.at
+    assert (asyncio.run(verify(copy)).went_back or report.at) > report.at
+
+
+def test_a_restore_in_a_tenants_earlier_cell_is_reported(copy: Access):
+    with as_owner(copy) as owner:
+        owner.execute("UPDATE tenants SET went_back_at = '2100-01-01Z' WHERE tenant = 'acme'")
+    assert recovered(copy).since == datetime(2100, 1, 1, tzinfo=UTC)
+
+
 def test_quiet_streams_are_reported(healthy: Healthy, copy: Access):
 
     async def written(*bodies: Inbound) -> None:
@@ -240,6 +256,8 @@ def test_thousands_of_leases_are_released_in_bounded_steps(healthy: Healthy, cop
 
 def test_the_last_rollback_is_the_newest_timeline_even_if_the_clock_was_ahead(access: Access):
     """Regression: `recover` reported the future time after every later restore, so all streams looked quiet."""
+    recovered(access)
     with as_owner(access) as owner:
-        owner.execute("INSERT INTO timelines VALUES (2, '', '2090-01-01Z'), (3, '', '2020-01-01Z')")
+        [[server]] = owner.execute("DELETE FROM timelines RETURNING server").fetchall()[-1:]
+        owner.execute("INSERT INTO timelines VALUES (2, '', '2090-01-01Z'), (3, %s, '2020-01-01Z')", [server])
     assert recovered(access, writes=False).went_back == datetime(2020, 1, 1, tzinfo=UTC)

@@ -138,7 +138,7 @@ def restore_database(
     else:
         print_record(result)
         echo("Changes made after the backup are lost. Run `postseal recover` for a report.")
-        echo("Repeat later legal holds and revocations before `postseal serve`, which deletes expired payloads.")
+        echo("Repeat later legal holds and revocations before `postseal serve` or `postseal tenant move`.")
         if restored.fleet_codes:
             echo("Run `postseal fleet-code revoke` for each fleet code that was revoked or used up after the backup.")
         if not report.holds:

@@ -655,7 +655,7 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
         while (answer := ping(home)) != pq.Ping.OK:
             if not server_lives(home):
                 output = home.log_file.read_bytes()[log_offset:].decode(errors="replace")
-                raise StartupError(f"PostgreSQL did not start: {last_error(output)}")
+                raise StartupError(f"PostgreSQL did not start: {last_error(output)} (see {home.log_file})")
             limit = RECOVERY_SECONDS if answer == pq.Ping.REJECT else START_SECONDS
             if time.monotonic() - began > limit:
                 raise StartupError(f"PostgreSQL is not ready after {limit} s. See {home.log_file}.")

@@ -110,6 +110,16 @@ async def last_rollback(connection: Connection) -> datetime | None:
     return row[0] if row else None
 
 
+async def find_rollback(connection: Connection) -> datetime | None:
+    """Like `last_rollback`, but return the current time for a rollback that is not recorded yet. Writes nothing."""
+    [[now, is_standby]] = await (await connection.execute("SELECT now(), pg_is_in_recovery()")).fetchall()
+    if not is_standby:  # READ_TIMELINE fails on a standby.
+        [[timeline, *_, is_same_server]] = await (await connection.execute(READ_TIMELINE)).fetchall()
+        if timeline and not is_same_server:
+            return now
+    return await last_rollback(connection)
+
+
 # Unix time in milliseconds exceeds any sequence assigned earlier, so the backup's age does not matter.
 SKIP_LOST: LiteralString = """
 WITH behind AS MATERIALIZED (

@@ -14,7 +14,7 @@ from psycopg.rows import TupleRow
 
 from postseal.database.pool import Database, connect
 from postseal.database.transaction import Connection
-from postseal.delivery.failover import begin_timeline, detect_rollback, last_rollback
+from postseal.delivery.failover import begin_timeline, detect_rollback, find_rollback
 from postseal.errors import TenantFenced
 from postseal.recovery.verify import open_snapshot
 from postseal.registry.operation import record_event
@@ -104,6 +104,11 @@ WHERE NOT retired AND NOT EXISTS (
 )
 """.replace("{columns}", COLUMNS)
 
+# A tenant that was restored in another cell brings the time of that restore with it.
+LATEST_LOSS: LiteralString = """
+SELECT greatest(%s::timestamptz, max(went_back_at)) FROM tenants WHERE tenant NOT IN (SELECT tenant FROM fences)
+"""
+
 TENANTS_TO_RELEASE: LiteralString = """
 SELECT DISTINCT q.tenant FROM queue q
 WHERE q.stage = 'leased' AND q.due_at <= now() AND {retried} ORDER BY q.tenant
@@ -157,7 +162,7 @@ async def recover(
         await open_snapshot(connection)
         await connection.execute("SET LOCAL application_name = 'postseal recover'")  # See TERMINATE_FROZEN.
         [[at]] = await (await connection.execute("SELECT now()")).fetchall()
-        went_back = await last_rollback(connection)
+        [[went_back]] = await (await connection.execute(LATEST_LOSS, [await find_rollback(connection)])).fetchall()
         since = since or went_back
         leases = await _list(connection, LEASES, "destination", lambda row: Leases(*row))
         dead_letters = await _list(connection, DEAD_LETTERS, "destination, code", lambda row: DeadLetters(*row))

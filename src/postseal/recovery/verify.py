@@ -28,7 +28,7 @@ from postseal.database.pool import connect, describe_error
 from postseal.database.session import first_line
 from postseal.database.transaction import SET_SEARCH_PATH, Connection, read_catalog
 from postseal.delivery.enqueue import PRODUCER
-from postseal.delivery.failover import last_rollback
+from postseal.delivery.failover import find_rollback
 from postseal.errors import StartupError
 from postseal.recovery.cells import allow_long_work
 from postseal.recovery.invariants import CATALOGUE_CHECKS, CHECKS, Invariant
@@ -153,7 +153,7 @@ async def run_checks(
     for table in COUNTED:
         report.rows[table] = await _scalar(connection, f"SELECT count(*) FROM {table}")  # noqa: S608 - a constant
     report.archive_parts = await _scalar(connection, "SELECT count(*) FROM archive_parts")
-    report.went_back = await last_rollback(connection)
+    report.went_back = await find_rollback(connection)
     for detail in await find_unsafe_tables(connection):
         report.add(Violation(Invariant.SCHEMA, detail=detail))
     for detail in await compare_grants(connection):
