@@ -543,7 +543,7 @@ async def test_an_empty_mount_point_is_not_taken_for_the_archive(history: Histor
     await history.send([b"{}"])
     history.execute(AGE)
     (history.folder / "acme").rename(history.folder / "unmounted")
-    with pytest.raises(StorageError, match="mount its disk"):
+    with pytest.raises(StorageError, match="none of the earlier parts"):
         await history.archive()
     (history.folder / "acme").mkdir()
     assert (await history.archive()).audit_events == 1

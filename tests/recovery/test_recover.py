@@ -200,9 +200,13 @@ def test_reports_show_a_restore_that_is_not_recorded_yet(copy: Access):
 
 
 def test_a_restore_in_a_tenants_earlier_cell_is_reported(copy: Access):
+    before = recovered(copy).since
     with as_owner(copy) as owner:
-        owner.execute("UPDATE tenants SET went_back_at = '2100-01-01Z' WHERE tenant = 'acme'")
-    assert recovered(copy).since == datetime(2100, 1, 1, tzinfo=UTC)
+        owner.execute("UPDATE tenants SET went_back_at = '2100-01-01Z'")
+        [[at]] = owner.execute("UPDATE tenants SET went_back_at = now() WHERE tenant = 'acme' RETURNING went_back_at")
+        assert recovered(copy).since == at
+        owner.execute("INSERT INTO fences (tenant, state) VALUES ('acme', 'deleting')")
+    assert recovered(copy).since == before
 
 
 def test_quiet_streams_are_reported(healthy: Healthy, copy: Access):

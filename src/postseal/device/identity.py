@@ -276,7 +276,7 @@ class KeyStore:
                     keyring.core.init_backend(keyring.core.recommended)
             advice = (
                 "Start and unlock it, and check its backend with `keyring diagnose`."
-                f" To use a key file instead, delete {self._keyring_marker} and enrol with a new code."
+                f" If it is lost for good, delete {self._keyring_marker} and enrol with a new code."
             )
             raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}", advice) from None
         except BaseException as error:

@@ -256,8 +256,8 @@ class FeedEndpoints:
         if not (kind or device) or self._valid_filters.peek((feed, kind, device)):
             return None
         with suppress(Unavailable):  # The page is valid without a warning.
-            is_tenants = kind and kind not in BUILT_IN_KINDS and kind not in self._service.kinds
-            if is_tenants and kind not in await self._transact(request, partial(read_kind_names, tenant=feed.tenant)):
+            is_custom = kind and kind not in BUILT_IN_KINDS and kind not in self._service.kinds
+            if is_custom and kind not in await self._transact(request, partial(read_kind_names, tenant=feed.tenant)):
                 return f"no new event matches until the kind {kind!r} exists: see `postseal kind list`"
             if device and not await self._transact(request, lambda connection: streams.find(connection, *feed, device)):
                 return f"no new event matches until the project has the device {device!r}: see `postseal device list`"

@@ -71,11 +71,13 @@ class Folder:
             raise StorageError(f"There is no folder {root}. Create it, or mount its disk.")
         self._root = root
 
-    def require_tenant(self, tenant: str) -> None:
-        """Raise ArchiveError unless the tenant has a folder. An unmounted disk leaves an empty mount point."""
-        if not exists(folder := self._root / tenant):
-            advice = "mount its disk, copy them there, or create the folder to go on without them"
-            raise ArchiveError(f"{folder} with the earlier parts is missing: {advice}")
+    def require_earlier_parts(self, tenants: Collection[str]) -> None:
+        """Raise StorageError if none of the archived tenants has a folder here, as in an empty mount point."""
+        if tenants and not any(exists(self._root / tenant) for tenant in tenants):
+            raise StorageError(
+                f"{self._root} has none of the earlier parts. Mount the archive's disk, or copy the parts here. "
+                f"If they were deleted on purpose, create the folder {self._root / min(tenants)}."
+            )
 
     @asynccontextmanager
     async def create(self, tenant: str, part: str) -> AsyncGenerator[Path]:
@@ -251,6 +253,9 @@ async def archive(
         fenced = {name for (name,) in await cell.query("SELECT tenant FROM fences")}
         [[before]] = await cell.query("SELECT now() - %(age)s", age=age)
         await clock.require_agreement(cell.connection)
+        if isinstance(storage, Folder):
+            archived = await cell.query("SELECT DISTINCT tenant FROM archive_parts")
+            storage.require_earlier_parts({name for (name,) in archived} - fenced)
     if only is not None and not tenants:
         raise AdminError(Reason.NOT_FOUND, f"there is no tenant {only!r}: see `postseal tenant list`")
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
@@ -386,7 +391,6 @@ FROM locked l WHERE s.tenant = %(tenant)s AND s.stream = l.stream
 IS_PROTECTED: LiteralString = """
 SELECT 1 FROM holds WHERE tenant = %(tenant)s UNION ALL SELECT 1 FROM fences WHERE tenant = %(tenant)s
 """
-HAS_PARTS: LiteralString = "SELECT 1 FROM archive_parts WHERE tenant = %(tenant)s LIMIT 1"
 INSERT_PART: LiteralString = "INSERT INTO archive_parts VALUES (%(tenant)s, %(part)s, %(sha256)s, %(identities)s)"
 
 
@@ -406,8 +410,6 @@ async def _archive_tenant(cell: Cell, storage: Storage, before: datetime, accoun
         after = through
         if ids is None:
             continue
-        if isinstance(storage, Folder) and await cell.query(HAS_PARTS):
-            storage.require_tenant(cell.tenant)
         manifest = await _move_part(cell, storage, {"streams": streams, "sequences": sequences, "ids": ids}, account)
         totals.parts += 1
         totals.identities += manifest.rows["identities"]

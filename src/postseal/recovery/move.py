@@ -256,8 +256,8 @@ class Move:
             return conflict(
                 f"This move was finished, but a restore or a failover has undone the activation in cell "
                 f"{self.target.number}. Run `postseal tenant list` in every other cell. If the tenant is active in "
-                "one, delete the copy with `postseal tenant delete --force`. Otherwise activate the copy: repeat the "
-                f"move with --discard-source and without --abort. {REPEAT_CHANGES}"
+                f"one, run `postseal tenant delete --force` in cell {self.target.number} only. Otherwise activate the "
+                f"copy: repeat the move with --discard-source and without --abort. {REPEAT_CHANGES}"
             )
         return conflict(
             f"Tenant {self.source.tenant} has no data here, and the target has no copy from this move. "
@@ -384,7 +384,10 @@ async def delete_tenant(
             if fence == deleting:
                 await resume(cell, account)
             if is_in_move:
-                advice = "If the tenant is active in another cell that has the held data, use --force --held-elsewhere."
+                advice = (
+                    "This may be the only copy, so finish or abort the move. Use --force --held-elsewhere only if "
+                    "the tenant is active in another cell that has the held data."
+                )
             raise conflict(f"Tenant {cell.tenant} has a legal hold, so nothing was deleted. {advice}")
 
     await _find_tenant(cell)

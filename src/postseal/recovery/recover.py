@@ -105,8 +105,10 @@ WHERE NOT retired AND NOT EXISTS (
 """.replace("{columns}", COLUMNS)
 
 # A tenant that was restored in another cell brings the time of that restore with it.
+# A time from a clock that was ahead would hide every later restore.
 LATEST_LOSS: LiteralString = """
-SELECT greatest(%s::timestamptz, max(went_back_at)) FROM tenants WHERE tenant NOT IN (SELECT tenant FROM fences)
+SELECT greatest(%s::timestamptz, max(went_back_at)) FROM tenants
+WHERE went_back_at <= now() AND tenant NOT IN (SELECT tenant FROM fences)
 """
 
 TENANTS_TO_RELEASE: LiteralString = """
