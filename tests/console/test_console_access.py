@@ -552,3 +552,10 @@ def test_a_form_has_room_for_the_same_names_and_data_as_the_api(site: ConsoleSit
     names = " ".join(f"device-{number:05}" for number in range(10_000))
     assert send(devices=names, data="{" + " " * 100_000 + "}").find('name="confirmed"')
     assert "expected at most 10000 items" in send(devices=f"{names} more NOT-VALIDATED").text
+
+
+def test_signing_in_ends_the_session_that_the_browser_had(site: ConsoleSite):
+    visitor = site.sign_in()
+    for secret, status in (("psl_wrong", 200), (site.link(), 303)):
+        visitor.post("/sign-in", secret=secret)
+        assert visitor.get("/-/-/projects").status == status

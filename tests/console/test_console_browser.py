@@ -149,7 +149,7 @@ def test_manage_subscriptions(page: Page, tenant: Tenant):
     act(page, "Send now")
     open_form(page, "Seek").get_by_label("Position").fill("1")
     page.get_by_role("button", name="Continue").click()
-    expect(page.locator("dialog .notice")).to_contain_text("?")
+    expect(page.locator("dialog .notice:visible")).to_contain_text("?")
     submit(page)
     assert "whsec_" in act(page, "New webhook", subscription="search", url="https://127.0.0.1/", start="now")
     assert tenant.sql("SELECT position FROM subscription_cursors WHERE tenant = %s ORDER BY subscription") == [1, 2]
@@ -239,6 +239,55 @@ def test_a_form_that_the_browser_repeats_runs_once(page: Page, tenant: Tenant, m
     monkeypatch.setattr(Connection, "_send", lose_response)
     assert "already submitted" in submit(page, role="sender", account="shop")
     assert tenant.changes() == ["credential.create"]
+
+
+def test_a_form_without_a_response_stays_open_and_runs_once(page: Page, tenant: Tenant):
+    """Regression: the dialog closed, and the form that the operator filled in again had a new nonce."""
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Disable")
+    page.evaluate("""() => {
+        const real = fetch;
+        fetch = async (...request) => { fetch = real; await real(...request); throw new TypeError(); };
+    }""")
+    dialog.get_by_role("button").click()
+    expect(dialog.get_by_text("did not respond")).to_be_visible()
+    assert "already submitted" in submit(page)
+    assert tenant.changes() == ["destination.disable"]
+
+
+def test_a_late_response_waits_for_the_next_dialog_to_close(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Disable")
+    page.evaluate("""() => {
+        const real = fetch, text = () => '<p class="panel"><b data-toast>late</b>';
+        fetch = () => new Promise((resolve) => { fetch = real; window.respond = () => resolve({ text }); });
+    }""")
+    dialog.get_by_role("button").click()
+    page.locator("main h1").evaluate("(heading) => heading.id = 'before'")
+    page.keyboard.press("Escape")
+    page.wait_for_selector("#before", state="detached")
+    open_form(page, "Rotate secret").get_by_role("button").click()
+    expect(dialog.get_by_role("link", name="Close")).to_be_visible()
+    page.evaluate("respond()")
+    assert dialog.is_visible()
+    page.keyboard.press("Escape")
+    expect(page.locator("#toast")).to_have_text("late")
+
+
+def test_a_form_outside_a_dialog_takes_only_one_click(page: Page):
+    page.goto("/-/-/projects")
+    page.evaluate("addEventListener('submit', (event) => event.preventDefault())")
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.get_by_role("button", name="Sign out")).to_be_disabled()
+
+
+def test_a_page_in_use_shows_that_it_is_paused_or_out_of_date(page: Page, sample: Tenant):
+    page.goto(sample.base + "events")
+    page.locator("tbody").hover()
+    page.locator("#live").press("Enter")
+    expect(page.locator("#live")).to_have_text("Paused")
+    page.evaluate("() => { fetch = () => Promise.reject(); }")
+    expect(page.locator("#stale")).to_be_visible()
 
 
 def test_remove_a_revoked_key(page: Page, tenant: Tenant):

@@ -8,6 +8,7 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack, contextmanager
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -228,6 +229,9 @@ class Console:
                 )
         except (Refused, Unavailable) as error:
             return await self._refuse(request, error)
+        if replaced := _cookie(request):  # The browser forgets this cookie, so its user could never sign out.
+            with suppress(Unavailable):
+                await self._sessions.end(replaced)
         return redirect("/", (b"set-cookie", f"{COOKIE}={cookie}; {COOKIE_ATTRIBUTES}".encode()))
 
     async def _sign_out(self, request: Request) -> Response:
@@ -275,7 +279,7 @@ def _decode_with_token(body: bytes, cookie: str) -> dict[str, str]:
     """Decode a form, and require the session's CSRF token in it."""
     form = _decode(body)
     if not hmac.compare_digest(form.get("csrf", "").encode(), csrf_token(cookie).encode()):
-        advice = "check whether its change was made, and open the form again"
+        advice = "reload the page, check whether the change was made, and try again"
         raise Refused(Reason.ROLE_FORBIDDEN, f"the form belongs to another session: {advice}")
     return form
 

@@ -99,7 +99,7 @@ class Visit:
         """
         is_other_tenant = self.grant.tenant is not None and self.tenant not in (NONE, self.grant.tenant)
         if is_other_tenant or not (self.project == NONE or await self.fetch(Request, query)):
-            raise Refused(Reason.NOT_FOUND, "this session has no such project")
+            raise Refused(Reason.NOT_FOUND, "this session has no such project: choose another, or sign in again")
 
     def may_run(self, name: str) -> bool:
         """Whether the session may try an operation. The operation itself checks the projects."""

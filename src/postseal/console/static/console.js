@@ -1,7 +1,9 @@
 // Every page works without this script. It opens forms in a dialog, applies filters at once and keeps pages current.
 
 const REFRESH_MS = 3000;
+const REFRESH_TIMEOUT_MS = 20000;
 const TOAST_MS = 6000;
+const NO_RESPONSE = "The service did not respond. Check the state before you try again.";
 
 const $ = (selector, root = document) => root.querySelector(selector);
 const dialog = $("dialog");
@@ -20,21 +22,49 @@ function toast(text) {
   $("#toast").animate({ opacity: [1, 0] }, { delay: TOAST_MS, fill: "both" });
 }
 
-async function openDialog(url, options) {
-  try {
-    const panel = $(".panel", await load(url, options));
-    const message = $("[data-toast]", panel);
-    if (message) {
-      toast(message.textContent);
-      return dialog.close();
-    }
-    dialog.replaceChildren(panel);
-    if (!dialog.open) dialog.showModal();
-    ($("form[method=POST] > .field [id^=field-]", dialog) ?? $("[data-close]", dialog)).focus();
-  } catch {
-    dialog.close();
-    toast("The service did not respond. Check the state before you try again.");
+// Returns the response's panel, or null if the service did not respond.
+async function loadPanel(url, options) {
+  const page = await load(url, options).catch(() => null);
+  return page && $(".panel", page);
+}
+
+function showPanel(panel) {
+  const message = panel ? $("[data-toast]", panel)?.textContent : NO_RESPONSE;
+  if (message) {
+    toast(message);
+    return dialog.close();
   }
+  dialog.replaceChildren(panel);
+  if (!dialog.open) dialog.showModal();
+  ($("form[method=POST] > .field [id^=field-]", dialog) ?? $("[data-close]", dialog))?.focus();
+}
+
+// A late response must not replace another panel, which may have input or a secret that is shown only once.
+function showsOtherPanel(origin) {
+  return dialog.open && !dialog.contains(origin);
+}
+
+async function openDialog(link) {
+  const panel = await loadPanel(link.href);
+  if (!showsOtherPanel(link)) showPanel(panel);
+}
+
+async function submitDialog(form) {
+  hasChanged = true;
+  $("[data-no-response]", form).hidden = true;
+  const panel = await loadPanel(form.getAttribute("action"), {
+    method: "POST",
+    headers: { "Content-Type": "application/x-www-form-urlencoded" }, // The default has a charset, which is refused.
+    body: new URLSearchParams(new FormData(form)),
+  });
+  if (!panel && form.isConnected) {
+    // The form keeps its nonce, so the service recognises a repeat.
+    $("[data-no-response]", form).hidden = false;
+    $("button[type=submit]", form).disabled = false;
+    return;
+  }
+  while (showsOtherPanel(form)) await new Promise((resume) => dialog.addEventListener("close", resume, { once: true }));
+  showPanel(panel);
 }
 
 // A refresh must not move a row under the pointer, take the focus or drop a selection.
@@ -45,18 +75,20 @@ function isInUse() {
 
 async function refresh({ force }) {
   const number = ++latestRefresh;
-  const page = await load(location.href).catch(() => null);
+  const page = await load(location.href, { signal: AbortSignal.timeout(REFRESH_TIMEOUT_MS) }).catch(() => null);
   if (number !== latestRefresh) return;
   const [regions, fresh] = [document, page].map((root) => root?.querySelectorAll("[data-live]") ?? []);
   const isCurrent = regions.length > 0 && regions.length === fresh.length;
   $("#stale").hidden = isCurrent || force;
-  if (isCurrent && (force || !isInUse())) regions.forEach((region, index) => region.replaceWith(fresh[index]));
+  const isHeldBack = !force && isInUse();
+  if (liveButton) liveButton.textContent = isHeldBack ? "Paused" : "Live";
+  if (isCurrent && !isHeldBack) regions.forEach((region, index) => region.replaceWith(fresh[index]));
   // The change may have deleted the object that this page shows.
   if (page && force && !isCurrent) location.assign($(".parent")?.href ?? location.href);
 }
 
 async function keepCurrent() {
-  if (!localStorage.paused && !document.hidden && !isInUse()) await refresh({ force: false });
+  if (!localStorage.paused && !document.hidden && !dialog.open) await refresh({ force: false });
   setTimeout(keepCurrent, REFRESH_MS);
 }
 
@@ -75,7 +107,7 @@ document.addEventListener("click", (event) => {
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
   if (target.matches("[data-dialog], [data-report]")) {
     event.preventDefault();
-    openDialog(target.href);
+    openDialog(target);
   } else if (target.matches("dialog [data-close]")) {
     event.preventDefault();
     dialog.close();
@@ -105,15 +137,20 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
-dialog?.addEventListener("submit", (event) => {
-  event.preventDefault();
-  $("button[type=submit]", event.target).disabled = true;
-  hasChanged = true;
-  openDialog(event.target.getAttribute("action"), {
-    method: "POST",
-    headers: { "Content-Type": "application/x-www-form-urlencoded" }, // The default has a charset, which is refused.
-    body: new URLSearchParams(new FormData(event.target)),
-  });
+document.addEventListener("submit", (event) => {
+  const form = event.target;
+  if (!form.matches("[method=POST]")) return;
+  // A second click would discard the first response, with its cookie or its secret.
+  $("button[type=submit]", form).disabled = true;
+  if (dialog.contains(form)) {
+    event.preventDefault();
+    submitDialog(form);
+  }
+});
+
+// The browser's Back button can restore a page as it was left.
+addEventListener("pageshow", ({ persisted }) => {
+  if (persisted) document.querySelectorAll("button[type=submit]").forEach((button) => (button.disabled = false));
 });
 
 dialog?.addEventListener("close", () => {
