@@ -255,7 +255,7 @@ async def archive(
         await clock.require_agreement(cell.connection)
         if isinstance(storage, Folder):
             archived = await cell.query("SELECT DISTINCT tenant FROM archive_parts")
-            storage.require_earlier_parts({name for (name,) in archived} - fenced)
+            storage.require_earlier_parts({name for (name,) in archived if name in tenants} - fenced)
     if only is not None and not tenants:
         raise AdminError(Reason.NOT_FOUND, f"there is no tenant {only!r}: see `postseal tenant list`")
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
