@@ -18,6 +18,7 @@ OTHER_VARIABLES = {
     "DEVICE_CODE",
     "DEVICE_HOME",
     "DEVICE_NATS",
+    "DEVICE_TENANT",
     "PG_BIN",
     "PG_BUFFERS_MB",
     "URL",

@@ -3,6 +3,8 @@
 import os
 import shutil
 import sqlite3
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +14,7 @@ import pytest
 from plane import PROJECT, Opened, Plane, beat, send
 
 from postseal.device import Device, Event, client, enrolment, repair
-from postseal.device.home import Home
+from postseal.device.home import TENANT_VARIABLE, Home
 from postseal.device.receive import ReceiveReport
 from postseal.device.results import Result, Results
 from postseal.errors import HomeUnusable, NotEnrolled, Unreachable
@@ -38,7 +40,7 @@ def test_a_damaged_log_does_not_undo_a_change_of_tenant(
     plane: Plane, home: Path, device: Device, opened: Opened, damage: Callable[[Path], None], numbers: list[int]
 ):
     (other := plane.with_tenant()).enrol(home, "sensor")
-    send(device, 1, 2)
+    send(opened(home), 1, 2)
     killed = shutil.copytree(home, home.with_name("killed"))
     (killed / "device.db-shm").unlink()
     damage(killed / "device.db-wal")
@@ -180,30 +182,85 @@ def test_a_change_during_the_check_of_a_fleet_code_does_not_fail_it(
     assert Device.inspect(home).identity.device == "renamed"
 
 
-@pytest.mark.parametrize("is_moved", [True, False], ids=["moved", "deleted"])
+def replace_folder(home: Path, new: Path) -> None:
+    shutil.rmtree(home)
+    new.rename(home)
+
+
+def replace_all_but_locks(home: Path, new: Path) -> None:
+    for file in home.glob("device.db*"):
+        file.unlink()
+    for file in [*new.glob("device.db*"), *new.glob("keys/*")]:
+        file.rename(home / file.relative_to(new))
+
+
+def replace_with_link(home: Path, new: Path) -> None:
+    shutil.rmtree(home)
+    home.symlink_to(new)
+
+
+@pytest.mark.parametrize(
+    ("replace", "is_same_tenant"),
+    [(replace_folder, False), (replace_folder, True), (replace_all_but_locks, False), (replace_with_link, False)],
+)
 def test_a_running_handler_writes_nothing_into_a_home_that_replaced_its_own(
-    plane: Plane, home: Path, device: Device, is_moved: bool
+    plane: Plane, home: Path, opened: Opened, replace: Callable[[Path, Path], None], is_same_tenant: bool
 ):
-    """Regression: the enrolment did not see the receiver's lock, and the result reached the new tenant's feed."""
-    other, refusals = plane.with_tenant(), list[str]()
-    other.enrol(home.with_name("new"), "sensor")
+    """Regression: the enrolment did not wait for the receiver, and the result reached the new tenant's feed."""
+    other, name = (plane, "renamed") if is_same_tenant else (plane.with_tenant(), "sensor")
+    other.enrol(home.with_name("new"), name)
+    device, refusals = opened(home), list[str]()
 
     def handle(_command: object) -> dict[str, str]:
-        home.rename(home.with_name("old")) if is_moved else shutil.rmtree(home)
-        home.with_name("new").rename(home)
-        try:
-            send(device, 1)
-        except HomeUnusable as error:
-            refusals.append(error.problem)
+        replace(home, home.with_name("new"))
+        for open_device in (lambda: device, lambda: opened(home)):
+            try:
+                send(open_device(), 1)
+            except HomeUnusable as error:
+                refusals.append(error.code)
         return {"secret": "canary"}
 
     plane.deliver("sensor")
     with suppress(HomeUnusable):
         device.receive(handle)
+    assert refusals == ["home_replaced"] * 2
     assert b"canary" not in (home / "results").read_bytes()
-    send(device, 2)
+    send(opened(home), 2)
     device.sync()
     assert device.receive(handle).claimed == 0
-    assert [each["data"]["kind"] for each in other.retained("sensor").values()] == ["heartbeat"]
-    assert ["now holds another device" in problem for problem in refusals] == [True]
-    assert not device.status().conditions
+    assert other.numbers(name) == [2]
+    assert codes(device) == []
+
+
+def test_an_open_device_sends_nothing_to_a_new_tenant(plane: Plane, home: Path, device: Device):
+    """Regression: a job that a handler had started reported the previous tenant's data to the new tenant."""
+    plane.with_tenant().enrol(home, "sensor")
+    with pytest.raises(HomeUnusable, match=r"another tenant.*Restart"):
+        send(device, 1)
+    assert device.sync().acknowledged == 0
+
+
+def test_a_commands_program_sends_only_to_the_commands_tenant(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    plane.deliver("sensor")
+    program = f"""sh -c 'printf %s "${TENANT_VARIABLE}" > {home}/variable'"""
+    receive = [Path(sys.executable).with_name("postseal"), "device", "receive", "--home", home, "--exec", program]
+    subprocess.run(receive, check=True)
+    monkeypatch.setenv(TENANT_VARIABLE, (home / "variable").read_text())
+    plane.with_tenant().enrol(new := home.with_name("new"), "sensor")
+    for each in (home, new):  # The program may use a second home on purpose.
+        with Device(each) as device:
+            send(device, 1)
+    replace_folder(home, new)
+    with pytest.raises(HomeUnusable, match=TENANT_VARIABLE):
+        send(opened(home), 2)
+
+
+def test_an_open_device_follows_a_link_to_its_moved_home(home: Path, opened: Opened):
+    (link := home.with_name("link")).symlink_to(home)
+    device = opened(link)
+    link.unlink()
+    link.symlink_to(home.rename(home.with_name("moved")))
+    send(device, 1)
+    assert device.sync().acknowledged == 1

@@ -421,7 +421,8 @@ def test_pending_events_prevent_a_change_of_tenant(
     assert device.status().identity.tenant == plane.tenant
     device._store.write("DELETE FROM events")
     other.enrol(home, "third")
-    send(device, 3)
+    with Device(home) as restarted:
+        send(restarted, 3)
     device.sync()
     assert other.numbers("third") == [3]
     assert plane.retained("sensor") == {}
@@ -436,7 +437,8 @@ def test_credential_recovery_in_flight_does_not_follow_a_change_of_tenant(
         patched.setattr(identity, "read_attempts", lambda _: other.enrol(home, "sensor") or {})
         with pytest.raises(home_module.IdentityChanged):
             device._workers.session.recover_credential(device._workers.down)
-    send(device, 1)
+    with Device(home) as restarted:
+        send(restarted, 1)
     device.sync()
     assert other.numbers("sensor") == [1]
 

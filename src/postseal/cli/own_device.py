@@ -511,7 +511,8 @@ def _program_handler(line: str, home: Home, timeout_s: int | None = None) -> Han
         with _create_result_folder(home, prefix) as folder:
             _remove_abandoned_folders(Path(folder), prefix)
             file = Path(folder, "result")
-            env, lock_file = os.environ | {"RESULT_FILE": str(file)}, home.program_lock(command.project)
+            env = os.environ | home.export_owner() | {"RESULT_FILE": str(file)}
+            lock_file = home.program_lock(command.project)
             exit_code = _run_program(program, json.dumps(record(command)), env, lock_file, timeout_s)
             try:
                 answer = file.read_text("utf-8-sig", errors="replace").strip()

@@ -7,8 +7,7 @@ import hmac
 import re
 import socket
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import ExitStack, contextmanager
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final

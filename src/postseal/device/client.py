@@ -19,7 +19,9 @@ from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Handlers
 from postseal.device.events import Event, Sent
 from postseal.device.home import (
+    TENANT_VARIABLE,
     Home,
+    HomeReplaced,
     IdentityChanged,
     file_error,
 )
@@ -100,6 +102,7 @@ class Device:
         except DeviceError:
             store.close()
             raise
+        self._owner = self._home.find_exported_owner() or store.owner
 
     def __enter__(self) -> Self:
         return self
@@ -128,6 +131,15 @@ class Device:
             with suppress(IdentityChanged):
                 return action(self._workers)
 
+    def _require_same_tenant(self) -> None:
+        """Keep the application's data from following the home to another tenant."""
+        owner = self._store.owner
+        if owner and self._owner and not owner.is_same_tenant(self._owner):
+            problem = "the home now belongs to another tenant or service, so nothing was stored"
+            restart = f"Restart it without {TENANT_VARIABLE}" if TENANT_VARIABLE in os.environ else "Restart it"
+            raise HomeReplaced(problem, f"Process {os.getpid()} may have the previous tenant's data. {restart}.")
+        self._owner = owner
+
     def send(
         self, kind: str, data: Mapping[str, Any], *, idempotency_key: str | None = None, project: str | None = None
     ) -> Sent:
@@ -147,7 +159,7 @@ class Device:
         if not all(isinstance(cast("object", event), Event) for event in events):
             raise EventInvalid("send_all takes Event objects, such as Event(kind, data)")
         try:
-            sent = self.outbox.add(events)
+            sent = self.outbox.add(events, self._require_same_tenant)
         except (HomeUnusable, OutboxFull) as error:
             conditions.report_error("outbox", error, "events cannot be stored")
             if error.code == "outcome_unknown":

@@ -411,7 +411,7 @@ def _require_empty_outbox(database: sqlite3.Connection) -> None:
     if count:
         tenant, url = database.execute("SELECT tenant, url FROM device").fetchone()
         problem = f"{count} events of tenant {tenant} wait here for {url}, and may not go to another tenant"
-        raise DeviceError(problem, "Choose another home.")
+        raise DeviceError(problem, "Stop the application, sync, and repeat with the same code. Or choose another home.")
 
 
 def _hash_code(code: str) -> str:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, Final, Literal, ParamSpec, TypeVar, cast
+from typing import Any, Final, Literal, ParamSpec, Self, TypeVar, cast
 
 import msgspec
 
@@ -26,6 +26,7 @@ from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
 from postseal.pids import read_pid_namespace
 from postseal.private_files import close_to_group, exists, make_private_folder, open_private, sync_path
 
+TENANT_VARIABLE: Final = "POSTSEAL_DEVICE_TENANT"
 HOME_VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
 LOCK_POLL_S: Final = 0.1
 LOCK_TIMEOUT_S: Final = 30.0
@@ -71,6 +72,7 @@ DISK_ADVICE: Final = {
 
 condition_log: Final = get_logger("postseal.device.conditions")
 _attempts: Final = dict[Path, list["_Attempt"]]()  # This process's attempts to lock each file. Only the first opens it.
+_activity_files: Final = dict[Path, set[Path]]()  # The keys of `_attempts` that belong to each home's activities.
 system.register_at_fork(after_in_child=_attempts.clear)
 
 Activity = Literal["syncing", "receiving", "renewing", "reconfiguring"]
@@ -83,7 +85,7 @@ class IdentityChanged(Exception):
 
 
 class HomeReplaced(HomeUnusable):
-    """Another device's home has taken the folder's place, while this process still works for the previous device."""
+    """The home has become another device, and the caller's data belongs to the previous one."""
 
     code = "home_replaced"
 
@@ -256,6 +258,19 @@ class Home:
         self.conditions = Conditions(self.root)
         self._gives_way_until_s = -math.inf
 
+    def export_owner(self) -> dict[str, str]:
+        """Return the variable that lets an `--exec` program send events only to the running receiver's tenant."""
+        owners = [each.owner for each in _list_activities(self.root) if each.activity == "receiving"]
+        return {TENANT_VARIABLE: f"{msgspec.json.encode(owners[0]).decode()} {self.root}"} if owners else {}
+
+    def find_exported_owner(self) -> "Owner | None":
+        """Return the owner that a parent process has exported for this home."""
+        encoded, _, folder = os.environ.get(TENANT_VARIABLE, "").partition(" ")
+        with suppress(ValueError):
+            if folder and os.path.realpath(folder) == os.path.realpath(self.root):
+                return msgspec.json.decode(encoded, type=Owner)
+        return None
+
     def program_lock(self, project: str) -> Path:
         """Return the file that an `--exec` program locks while it handles a command of the project."""
         return self.root / f"program.{project}"
@@ -419,16 +434,55 @@ class Home:
         return None
 
 
+class Owner(msgspec.Struct, frozen=True):
+    """The device that a home has, reduced to the public values that show a change of tenant or name."""
+
+    tenant: str
+    tenant_created_at_us: int
+    device: str
+    keyids: frozenset[str]  # The current key, and the last few keys before it.
+
+    @classmethod
+    def from_row(cls, row: Mapping[str, Any]) -> Self:
+        """Build it from a row of the table `device`."""
+        keyids = frozenset([row["keyid"], *str(row["keyid_before"] or "").split()])
+        return cls(row["tenant"], row["tenant_created_at_us"], row["device"], keyids)
+
+    def is_same_tenant(self, other: Self) -> bool:
+        """Whether both have one tenant. `init --restored` accepts a recreated tenant, and keeps the earlier keys."""
+        has_same_origin = self.tenant_created_at_us == other.tenant_created_at_us or bool(self.keyids & other.keyids)
+        return self.tenant == other.tenant and has_same_origin
+
+
 class _Attempt:
     """A thread that is taking or holding a FileLock."""
 
-    held: tuple[Path, os.stat_result] | None = None  # The file of an activity's lock, once the thread has the lock.
+    def __init__(self) -> None:
+        self.thread_id = threading.get_ident()
+        self.activity = ""  # Set once the thread has an activity's lock.
+        self.owner: Owner | None = None  # The device that the activity works for.
 
 
-def has_lost_lock(folder: Path) -> bool:
-    """Whether this process runs an activity whose lock file has since been deleted or replaced. Raises OSError."""
-    held = [attempt.held for attempts in _attempts.copy().values() for attempt in attempts[:1] if attempt.held]
-    return not all(exists(file) and os.path.samestat(file.stat(), was) for file, was in held if file.parent == folder)
+def _list_activities(folder: Path) -> list[_Attempt]:
+    """Return the locks of the activities that this process runs in a home."""
+    files = _activity_files.get(folder, set()).copy()
+    return [attempt for file in files for attempt in _attempts.get(file, [])[:1] if attempt.activity]
+
+
+def require_same_device(folder: Path, owner: Owner | None) -> None:
+    """Raise HomeReplaced if this process runs an activity that began while the home had another device.
+
+    An enrolment waits for handlers and syncs, but cannot do so if the home was deleted or swapped first.
+    """
+    activities = _list_activities(folder)
+    enrolling = [each.thread_id for each in activities if each.activity == "reconfiguring"]
+    for activity in activities:
+        if activity.thread_id in enrolling:  # That thread may change the device.
+            continue
+        if (was := activity.owner) and not (owner and owner.device == was.device and owner.is_same_tenant(was)):
+            problem = f"{folder} now holds another device, and process {os.getpid()} still works for the previous one"
+            raise HomeReplaced(problem, "Wait until its handlers and requests have ended, or restart it.")
+        activity.owner = owner
 
 
 class FileLock:
@@ -441,8 +495,7 @@ class FileLock:
     def __init__(
         self, file: Path, explain: Callable[[OSError], Exception] = lambda error: error, *, records_holder: bool = False
     ) -> None:
-        self._file = file.parent.resolve() / file.name  # `open_private` must see a link in the file's place.
-        self._given_path, self._explain, self._records_holder = file, explain, records_holder
+        self._file, self._explain, self._records_holder = file, explain, records_holder
         self.holder_pid = self.held_since_s = 0  # The holder that the last failed attempt found, if known.
         self.refused_since_s = math.inf  # Since then, every attempt has found another process's lock.
 
@@ -472,16 +525,19 @@ class FileLock:
         A probe only checks that the lock is free, so it does not exclude other processes.
         """
         stop, deadline_s = stop or threading.Event(), time.monotonic() + timeout_s
+        # A link to the home can change. `open_private` must still see a link in the file's own place.
+        file = self._file.parent.resolve() / self._file.name
         while not stop.is_set():
-            attempts, attempt, descriptor = _attempts.setdefault(self._file, []), _Attempt(), None
+            attempts, attempt, descriptor = _attempts.setdefault(file, []), _Attempt(), None
             # A signal handler can raise after any call. So the outer `finally` blocks each make one built-in call.
             try:
                 attempts.append(attempt)
                 try:
-                    descriptor = open_private(self._file) if attempts[0] is attempt else None
+                    descriptor = open_private(file) if attempts[0] is attempt else None
                     is_locked = descriptor is not None and self._try_lock(descriptor, is_probe)
-                    if descriptor is not None and is_locked and self._records_holder:
-                        attempt.held = self._given_path, os.fstat(descriptor)
+                    if is_locked and self._records_holder:
+                        attempt.activity = file.name
+                        _activity_files.setdefault(self._file.parent, set()).add(file)
                 except OSError as error:
                     reraise_interrupt(error)
                     raise self._explain(error) from None

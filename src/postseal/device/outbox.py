@@ -227,8 +227,13 @@ class Outbox:
         return count
 
     @retry_repaired
-    def add(self, events: Sequence[Event]) -> list[Sent]:
-        """Store all events durably, or none. See `Device.send` for the errors."""
+    def add(self, events: Sequence[Event], on_begin: Callable[[], None] = lambda: None) -> list[Sent]:
+        """Store all events durably, or none. See `Device.send` for the errors. `on_begin` runs in the transaction."""
+
+        def write(writer: EventWriter) -> None:
+            on_begin()
+            sent.extend([writer.add(event, self.max_pending, refusals) for event in events])
+
         pages, refusals, sent = sum(map(_estimate_pages, events)), dict[str, OutboxFull](), list[Sent]()
         try:
             # `pages` is a high estimate. If that many do not fit, `growing` checks the events' real size.
@@ -237,7 +242,7 @@ class Outbox:
                 if own := [event for event in events if event.project == stream.project]:
                     refusals |= self._claim_share(stream, sum(_estimate_bytes(event) + ROW_BYTES for event in own))
             begin = partial(self._store.growing, keeps_room_for_copy=not has_room, ignores_shutdown=True)
-            self._run(begin, lambda writer: sent.extend([writer.add(e, self.max_pending, refusals) for e in events]))
+            self._run(begin, write)
         except OutboxFull as error:
             if sent or error.code == "disk_full":  # `sent` is set if `growing` raised, and not a project's limit.
                 raise self._name_rejected(error) from None

@@ -56,10 +56,10 @@ from postseal.device.home import (
     DISK_ADVICE,
     Conditions,
     FileLock,
-    HomeReplaced,
+    Owner,
     file_error,
-    has_lost_lock,
     interruptible,
+    require_same_device,
     reraise_interrupt,
     translate_disk_errors,
 )
@@ -140,7 +140,7 @@ class Store:
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
         self._checksum = Checksum()
-        self._owner: list[object] = []  # The tenant and the device that the last transaction found.
+        self.owner: Owner | None = None  # At the start of the latest transaction.
         self._thread = threading.local()
         self._is_closed = self._was_intact = False
         self._damaged_inode: Inode = None  # The file whose repair waits for free space.
@@ -423,17 +423,11 @@ class Store:
                 raise database_error(self._file, sqlite3.SQLITE_IOERR)
 
     def _verify(self, connection: sqlite3.Connection, *, rereads: bool = False) -> None:
-        """Raise Damaged or HomeReplaced.
-
-        An enrolment waits for running handlers and syncs. It cannot see their locks if the home was deleted first, so
-        this check keeps their results and cursors out of the new device's database.
-        """
+        """Raise Damaged or HomeReplaced."""
         rows = self._checksum.verify(connection, rereads=rereads)
-        owner = [row[name] for row in rows for name in ("tenant", "tenant_created_at_us", "device")]
-        if self._owner and owner != self._owner and has_lost_lock(self._folder):
-            problem = f"{self._folder} now holds another device, and this process still works for the previous one"
-            raise HomeReplaced(problem, "Wait until its handlers and requests have ended, or restart it.")
-        self._owner = owner
+        owner = Owner.from_row(rows[0]) if rows else None
+        require_same_device(self._folder, owner)
+        self.owner = owner
 
     def _commit_durably(self, connection: sqlite3.Connection) -> None:
         try:
