@@ -43,6 +43,19 @@ async def test_a_blocked_alert_names_the_cause(watched: Watched, access: Access)
     }
 
 
+@pytest.mark.parametrize("end", ["failing_since = NULL", "last_failure_at = now() - interval '11 minutes'"])
+async def test_a_device_is_failing_although_its_failed_commands_expire(watched: Watched, access: Access, end: str):
+    watched.watch("device_failing")
+    new_destination(access, "sensor", mode="pull")
+    failed = """
+        UPDATE destinations SET highest = 1;
+        UPDATE destination_health SET failing_since = now(), last_failure_at = now(), last_code = 'deferred'"""
+    await watched.evaluate(failed, WAIT)
+    assert await watched.firing() == {"device_failing device/sensor"}
+    await watched.evaluate(f"UPDATE destination_health SET {end}", WAIT)  # noqa: S608 - the test's own values
+    assert await watched.firing() == set()
+
+
 async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(watched: Watched, access: Access):
     watched.watch(*AlertKind)
     webhook = new_destination(access, "on-call")

@@ -48,10 +48,17 @@ LOST_EVENTS: LiteralString = f"{health.SEEN} AND lost_events > 0"
 OUTBOX_STALLED: LiteralString = f"""{health.SEEN}
 AND waiting > 0 AND greatest(oldest_waiting_at, last_event_at) < reported_at - interval '15 minutes'
 """
+# Failing commands can expire and leave the queue empty, so a recent failure counts too. It counts for less than the
+# alert's delay, so that a single failure raises no alert.
 COMMAND_FAILS: LiteralString = """
 SELECT destination, project FROM destinations d
 WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
-  AND (SELECT attempt > 1 FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1)
+  AND (
+      (SELECT attempt > 1 FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1)
+      OR (SELECT failing_since IS NOT NULL AND last_code = 'deferred'
+                 AND last_failure_at BETWEEN now() - interval '10 minutes' AND clock_timestamp()
+          FROM destination_health h WHERE h.tenant = d.tenant AND h.stream = d.stream)
+  )
 """
 # Commands expire and devices go offline, so a command's age does not show a stall. Finding a stall takes two steps:
 # 1. UNCLAIMED finds the devices that miss commands now. Each gets an incident of the internal kind `unclaimed`. That
