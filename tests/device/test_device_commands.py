@@ -397,11 +397,13 @@ def test_a_cancelled_async_wait_stops_polling(plane: Plane, new_threads: NewThre
     asyncio.run(cancel_wait())
 
 
-def test_an_empty_command_id_is_refused_at_once(commands: Commands):
+def test_an_empty_or_malformed_command_id_is_refused_at_once(commands: Commands):
     """`results` gives this id to a device that was refused."""
     for call in (commands.status, commands.cancel):
         with pytest.raises(ValueError, match="id is empty"):
             call("")
+        with pytest.raises(ValueError, match="not a UUID"):
+            call("0" * 32 + "\n")
 
 
 @pytest.mark.usefixtures("device")

@@ -190,7 +190,7 @@ def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(
 
     async def cancel(port: int) -> None:
         async with AsyncCommands(f"http://127.0.0.1:{port}", "credential", PROJECT) as commands:
-            call = asyncio.create_task(commands.result("a") if is_long_poll else commands.send("sensor", "a"))
+            call = asyncio.create_task(commands.result("0" * 32) if is_long_poll else commands.send("sensor", "a"))
             await until_async(lambda: bool(held))
             [transport] = commands.blocking._transports
             call.cancel()

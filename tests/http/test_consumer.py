@@ -486,7 +486,7 @@ def test_an_argument_of_a_wrong_type_is_named_before_any_request(argument: str, 
     [
         lambda commands, _: commands.send("a", "valve.set", expires_in=Decimal("1.5")),  # psycopg's `numeric`
         lambda commands, _: commands.send("a", "valve.set", [("open", True)]),  # A pydantic model iterates like this.
-        lambda commands, _: commands.status("id", wait_s=Fraction(1)),  # Like NumPy's numbers, neither int nor float.
+        lambda commands, _: commands.status("0" * 32, wait_s=Fraction(1)),  # Neither int nor float, as in NumPy.
         lambda _, feed: next(feed().batches(math.inf)),
         lambda _, feed: next(iter(feed(allow_http=1))),
         lambda _, feed: next(iter(feed(allow_http=None))),

@@ -352,7 +352,10 @@ def _path_of(command: str) -> str:
     require_type(str | UUID, "the id that `send` returns", command=command)
     if not command:
         raise ValueError("The command's id is empty. A refused command has no id: see its `code`.")
-    return f"/commands/{command}"
+    try:
+        return f"/commands/{UUID(str(command))}"
+    except ValueError:
+        raise ValueError("The command's id is not a UUID. Pass the id that `send` returns.") from None
 
 
 def _path_of_broadcast(broadcast: Broadcast) -> str:

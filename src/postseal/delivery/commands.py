@@ -65,7 +65,7 @@ class Command(Result):
 
     * `device_left` or `destination_disabled` while the device cannot claim the pending command
     * `device_retired` or `result_overdue` if that ended the wait
-    * otherwise the cause of the last failed attempt
+    * otherwise the cause of the last failed attempt, while the command is pending or dead
 
     `kind` and the result disappear with their payloads, after the retention. `state` is then the delivery's, and `code`
     is `result_expired`. `mayHaveRun` is true once the device has claimed the command: a handler can outlast its lease,
