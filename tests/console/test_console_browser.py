@@ -281,13 +281,28 @@ def test_a_form_outside_a_dialog_takes_only_one_click(page: Page):
     expect(page.get_by_role("button", name="Sign out")).to_be_disabled()
 
 
-def test_a_page_in_use_shows_that_it_is_paused_or_out_of_date(page: Page, sample: Tenant):
+def test_a_page_in_use_shows_that_it_is_waiting_or_out_of_date(page: Page, sample: Tenant):
     page.goto(sample.base + "events")
     page.locator("tbody").hover()
     page.locator("#live").press("Enter")
-    expect(page.locator("#live")).to_have_text("Paused")
+    expect(page.locator("#live")).to_have_text("Waiting")
     page.evaluate("() => { fetch = () => Promise.reject(); }")
     expect(page.locator("#stale")).to_be_visible()
+
+
+def test_a_poll_that_supersedes_the_refresh_after_a_change_shows_the_change(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Disable")
+    page.evaluate("""() => {
+        const real = fetch;
+        const hang = () => { fetch = real; document.querySelector('main h1').id = 'before'; };
+        fetch = (url, options) => options.method ? real(url, options) : new Promise(hang);
+    }""")
+    dialog.get_by_role("button").click()
+    page.wait_for_selector("#before")
+    page.locator("tbody").first.hover()
+    page.locator("#live").dispatch_event("click")
+    expect(page.locator("#before")).to_have_count(0)
 
 
 def test_remove_a_revoked_key(page: Page, tenant: Tenant):

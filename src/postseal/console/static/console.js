@@ -10,6 +10,7 @@ const dialog = $("dialog");
 const liveButton = $("#live");
 let hasChanged = false;
 let latestRefresh = 0;
+let isForcePending = false;
 
 async function load(url, options) {
   const response = await fetch(url, options);
@@ -64,7 +65,10 @@ async function submitDialog(form) {
     return;
   }
   while (showsOtherPanel(form)) await new Promise((resume) => dialog.addEventListener("close", resume, { once: true }));
+  const isLate = !dialog.open;
   showPanel(panel);
+  if (dialog.open) hasChanged = true;
+  else if (isLate && $("[data-live]")) refresh({ force: true });
 }
 
 // A refresh must not move a row under the pointer, take the focus or drop a selection.
@@ -75,16 +79,18 @@ function isInUse() {
 
 async function refresh({ force }) {
   const number = ++latestRefresh;
+  force = isForcePending ||= force; // A poll can supersede the refresh that follows a change.
   const page = await load(location.href, { signal: AbortSignal.timeout(REFRESH_TIMEOUT_MS) }).catch(() => null);
   if (number !== latestRefresh) return;
+  isForcePending = false;
   const [regions, fresh] = [document, page].map((root) => root?.querySelectorAll("[data-live]") ?? []);
   const isCurrent = regions.length > 0 && regions.length === fresh.length;
   $("#stale").hidden = isCurrent || force;
   const isHeldBack = !force && isInUse();
-  if (liveButton) liveButton.textContent = isHeldBack ? "Paused" : "Live";
+  if (liveButton) liveButton.textContent = isHeldBack && !localStorage.paused ? "Waiting" : "Live";
   if (isCurrent && !isHeldBack) regions.forEach((region, index) => region.replaceWith(fresh[index]));
   // The change may have deleted the object that this page shows.
-  if (page && force && !isCurrent) location.assign($(".parent")?.href ?? location.href);
+  if (page && force && !isCurrent && !dialog.open) location.assign($(".parent")?.href ?? location.href);
 }
 
 async function keepCurrent() {
@@ -99,6 +105,7 @@ function closeMenu() {
 function setPaused(isPaused) {
   localStorage.paused = isPaused ? "yes" : "";
   liveButton.ariaPressed = String(!isPaused);
+  liveButton.textContent = "Live";
 }
 
 document.addEventListener("click", (event) => {
