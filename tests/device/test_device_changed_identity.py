@@ -227,17 +227,20 @@ def test_a_running_handler_writes_nothing_into_a_home_that_replaced_its_own(
     assert b"canary" not in (home / "results").read_bytes()
     send(opened(home), 2)
     device.sync()
-    assert device.receive(handle).claimed == 0
+    assert opened(home).receive(handle).claimed == 0
     assert other.numbers(name) == [2]
     assert codes(device) == []
 
 
-def test_an_open_device_sends_nothing_to_a_new_tenant(plane: Plane, home: Path, device: Device):
+def test_an_open_device_does_not_serve_a_new_tenant(plane: Plane, home: Path, device: Device):
     """Regression: a job that a handler had started reported the previous tenant's data to the new tenant."""
     plane.with_tenant().enrol(home, "sensor")
     with pytest.raises(HomeUnusable, match=r"another tenant.*Restart"):
         send(device, 1)
-    assert device.sync().acknowledged == 0
+    assert (device.sync().acknowledged, codes(device)) == (0, [])
+    with pytest.raises(HomeUnusable, match="another tenant"):
+        device.receive(print)
+    assert codes(device) == ["home_replaced"]
 
 
 def test_a_commands_program_sends_only_to_the_commands_tenant(

@@ -210,6 +210,7 @@ def test_results_and_settlements_in_memory_do_not_reach_another_tenant(
     plane.query("UPDATE queue SET due_at = 'infinity' WHERE tenant = %s")  # Another service would lack the command.
     monkeypatch.setattr(receiver, "_settle", settled.append)
     device.sync()
+    device._owner = None  # `postseal device receive` follows the home to its new tenant.
     device.receive(echo)
     assert (other.retained("sensor"), settled) == ({}, [])
 

@@ -397,6 +397,9 @@ class _Receiver(Device):
         workers.receiver.on_slow, workers.receiver.program_timeout_s = self._on_slow, self._timeout_s
         return workers
 
+    def _require_same_tenant(self) -> None:
+        """Follow the home to a new tenant. Each command gets a new program, so this process keeps no tenant's data."""
+
     def list_problems(self) -> list[Condition]:
         """Return the conditions that concern receiving, except those of failed handlers, which printed their errors."""
         known = {each.subject: each for each in self._home.conditions.current()} | self._home.conditions.logged

@@ -135,10 +135,10 @@ class Device:
         """Keep the application's data from following the home to another tenant."""
         owner = self._store.owner
         if owner and self._owner and not owner.is_same_tenant(self._owner):
-            problem = "the home now belongs to another tenant or service, so nothing was stored"
+            problem = "the home now belongs to another tenant or service"
             restart = f"Restart it without {TENANT_VARIABLE}" if TENANT_VARIABLE in os.environ else "Restart it"
             raise HomeReplaced(problem, f"Process {os.getpid()} may have the previous tenant's data. {restart}.")
-        self._owner = owner
+        self._owner = owner or self._owner
 
     def send(
         self, kind: str, data: Mapping[str, Any], *, idempotency_key: str | None = None, project: str | None = None
@@ -220,7 +220,15 @@ class Device:
         return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits))
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
-        return self._with_workers(lambda workers: workers.receiver.receive(handler, **options))
+        def receive(workers: Workers) -> ReceiveReport:
+            try:
+                self._require_same_tenant()  # The handler's result could reveal the previous tenant's data too.
+            except HomeReplaced as error:
+                self._home.conditions.report_error("receiving", error)
+                raise
+            return workers.receiver.receive(handler, **options)
+
+        return self._with_workers(receive)
 
     @hides_locals
     def receive(self, handler: Handlers, *, wait_s: float = 0) -> ReceiveReport:

@@ -626,8 +626,8 @@ class Conditions:
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
         process = os.getpid(), read_pid_namespace()
         condition = Condition(subject, code, text, advice, since_ms, *process, delivery, attempt)
-        # The new device would not clear a condition about the previous device's commands.
-        if condition != previous and (code != HomeReplaced.code or subject in ("sending", "receiving", "outbox")):
+        # The new device would not clear a condition about the previous device's commands or events.
+        if condition != previous and (code != HomeReplaced.code or subject in ("sending", "receiving")):
             self._write(condition)
         self._log_once(condition)  # This comes last, because the application's log may block.
 
