@@ -12,6 +12,8 @@ from test_program import is_running
 
 from fleet import as_owner
 from healthy import Healthy, populate
+from postseal import logs
+from postseal.cli.command import open_session
 from postseal.database.access import Access
 from postseal.recovery.verify import MAX_REPORTED
 from until import until, waits_for_lock
@@ -69,7 +71,9 @@ def test_verify_reports_errors_in_one_line(on_database: Cli, access: Access, mon
 def test_verify_does_not_migrate_an_embedded_database(cli: Cli, run_folder: Path, monkeypatch: pytest.MonkeyPatch):
     home = run_folder / f"verify-{os.getpid()}"
     monkeypatch.setenv("POSTSEAL_DATA_DIR", str(home))
-    assert "manifest" in cli("restore", "--from", home).why  # creates a database without a schema
+    logs.configure("error")
+    with open_session().access(creates=True):
+        pass  # This creates a database without a schema.
     assert cli("verify").out.startswith("schema: the database has no postseal schema")
     assert cli("migrate").code == 0
     assert cli("verify").text.startswith("all invariants hold: streams 0, ")

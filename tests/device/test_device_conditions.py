@@ -475,7 +475,8 @@ def test_a_refused_key_set_is_a_condition_until_a_new_enrolment(
     plane: Plane, home: Path, device: Device, caplog: pytest.LogCaptureFixture, change: str, cause: str
 ):
     device._store.write(f"UPDATE device SET {change}")  # noqa: S608 - constants
-    device.receive(print)
+    with Device(home) as changed:
+        changed.receive(print)
     [condition] = device.status().conditions
     assert condition.code == "keyset_refused"
     assert cause in condition.text
