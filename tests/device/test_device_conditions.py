@@ -24,7 +24,7 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, problems, run_program, send, set_url
 
-from postseal.device import Command, Device, HomeUnusable, OutboxFull, Unreachable, store, system
+from postseal.device import Command, Device, HomeUnusable, OutboxFull, Unreachable, space, store, system
 from postseal.device import home as home_module
 from postseal.device.home import Conditions
 from postseal.device.identity import read_identity
@@ -640,7 +640,7 @@ def test_conditions_that_no_call_reports_are_logged_once(
     """Regression: only the status showed them."""
     run = device.sync if call == "sync" else partial(device.receive, print)
     monkeypatch.setattr("postseal.device.status.LOG_INTERVAL_S", 0.0)
-    monkeypatch.setattr(store.Store, "is_using_reserve", lambda _: True)
+    monkeypatch.setattr(space.DiskSpace, "is_using_reserve", lambda _: True)
     (home / "enrolling").touch()
     device._home.conditions.report("other", "fault", "a call has reported this")
     for _ in range(2):
@@ -685,10 +685,10 @@ def test_a_disk_with_only_the_reserve_left_is_a_condition(device: Device, monkey
     """Regression: the released reserve let the status write, so only one log line showed the full disk."""
 
     def disk_bytes(_folder: Path) -> tuple[int, int]:
-        return 1 << 30, free_bytes + (0 if (device._home.root / "reserve").exists() else store.RESERVE_BYTES)
+        return 1 << 30, free_bytes + (0 if (device._home.root / "reserve").exists() else space.RESERVE_BYTES)
 
     monkeypatch.setattr(system, "disk_bytes", disk_bytes)
-    free_bytes = store.RESERVE_BYTES * 3 // 2
+    free_bytes = space.RESERVE_BYTES * 3 // 2
     assert problems(device) == {}
     free_bytes = 0
     assert problems(device) == {"disk": "disk_low"}

@@ -98,7 +98,7 @@ def test_a_nearly_exhausted_quota_is_reported(plane: Plane, device: Device, monk
     """Regression: the rest of the quota counted as a small disk with much room, so no alert fired."""
     monkeypatch.setattr(system, "disk_bytes", lambda _: (100 << 30, 50 << 30))
     monkeypatch.setattr(system, "probe_room", lambda *_: 2 << 20)
-    device._store._probe_again_s = 0
+    device._store.space.expire_probe()
     device._workers._reporter.send_if_due(threading.Event())
     assert plane.query("SELECT max(disk_free_bytes) FROM presence WHERE tenant = %s")[0][0] in range(1, 2 << 20)
 
@@ -168,7 +168,7 @@ def test_a_measurement_does_not_kill_an_application_that_allows_sigxfsz(limited:
 
 def test_threads_measure_one_at_a_time(home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):
     """Regression: each sending thread took 16 MiB at once. They filled a healthy disk, and saw that as a quota."""
-    monkeypatch.setattr("postseal.device.store.PROBE_INTERVAL_S", 0)
+    monkeypatch.setattr("postseal.device.space.PROBE_INTERVAL_S", 0)
     device, meeting, has_overlapped = opened(home), threading.Barrier(2), threading.Event()
 
     def probe_room(_folder: Path, _file_bytes: int, wanted_bytes: int) -> int:

@@ -471,7 +471,7 @@ def test_the_wait_for_a_read_fault_keeps_a_damaged_wal(
     if not is_connected:
         scribble(home / "device.db", 3)
     monkeypatch.setattr(repair, "READ_RETRY_S", 0)
-    monkeypatch.setattr("postseal.device.store.Store.spare_bytes", lambda *_: 0)
+    monkeypatch.setattr("postseal.device.space.DiskSpace.spare_bytes", lambda *_: 0)
     monkeypatch.setattr(repair, "delete_damaged", lambda _: None)
     assert pending(device if is_connected else opened(home))
     assert (home / "damaged-1" / "device.db-wal").stat().st_size >= wal_bytes

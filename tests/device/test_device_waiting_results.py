@@ -18,6 +18,7 @@ from postseal.device import Command, Device, DeviceError, HomeUnusable, OutboxFu
 from postseal.device.events import Event
 from postseal.device.home import Home
 from postseal.device.identity import read_identity
+from postseal.device.space import DiskSpace
 from postseal.device.store import Store
 from postseal.wire.payload import MAX_VALUE_BYTES
 
@@ -239,7 +240,7 @@ def test_command_signed_again_gets_the_value_of_a_waiting_result(plane: Plane, d
 
 def test_result_may_use_the_disks_reserve(device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch):
     command, value = send(commands), {"log": "x" * 9_000}
-    monkeypatch.setattr(Store, "spare_bytes", lambda _, reserve_bytes=1 << 20, _needed=0: (1 << 20) - reserve_bytes)
+    monkeypatch.setattr(DiskSpace, "spare_bytes", lambda _, reserve_bytes=1 << 20, _needed=0: (1 << 20) - reserve_bytes)
     device.receive(lambda _: value)
     assert commands.status(command).value == value
 

@@ -368,3 +368,22 @@ def may_be_read_fault(error: Exception) -> bool:
 def result_code(error: Exception) -> int:
     """SQLite's extended result code, or 0. The low byte is the primary code."""
     return getattr(error, "sqlite_errorcode", 0)
+
+
+def _stat(file: Path) -> os.stat_result | None:
+    try:
+        return file.stat()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise file_error(file, "read", error) from None
+
+
+def file_inode(file: Path) -> Inode:
+    """Identify a file, to notice when another replaces it. Raises HomeUnusable."""
+    return (stat.st_dev, stat.st_ino) if (stat := _stat(file)) else None
+
+
+def file_size(file: Path) -> int:
+    """Return the size in bytes, or 0 for a missing file. Raises HomeUnusable."""
+    return stat.st_size if (stat := _stat(file)) else 0

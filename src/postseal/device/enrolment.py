@@ -38,7 +38,8 @@ from postseal.device.responses import ForeignResponse, Response, advise_on_reque
 from postseal.device.results import Results, write_waiting
 from postseal.device.sender import explain_blocked, read_stream
 from postseal.device.settlements import SETTLE_PATH, confirm_settlements
-from postseal.device.store import Store, advise_on_copy, retry_repaired
+from postseal.device.space import advise_on_copy
+from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import Syncer
 from postseal.device.system import call_within
 from postseal.device.trust import fetch_keyset
@@ -385,7 +386,7 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
 
 def _make_room(store: Store, keys: KeyStore, *, is_same_tenant: bool) -> None:
     """Delete the acknowledged events in advance if the disk has no room to do that in the enrolment's transaction."""
-    if store.spare_beyond_copy() < store.measure_damaged():  # A rename does not delete the damaged files.
+    if store.spare_beyond_copy() < store.space.measure_damaged():  # A rename does not delete the damaged files.
         if not is_same_tenant:  # Fail before anything is deleted.
             with store.reading() as database:
                 _require_empty_outbox(database)

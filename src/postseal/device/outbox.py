@@ -21,7 +21,8 @@ from postseal.device.database import Damaged
 from postseal.device.events import Event, EventWriter, KeyNeeded, PendingEvent, Sent, read_member
 from postseal.device.identity import KeyStore
 from postseal.device.repair import PAGE
-from postseal.device.store import COPY_RATIO, RESERVE_BYTES, Store, retry_repaired
+from postseal.device.space import COPY_RATIO, RESERVE_BYTES
+from postseal.device.store import Store, retry_repaired
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction
 from postseal.sensitive import hides_locals
@@ -287,7 +288,7 @@ class Outbox:
         # If the project has no unsent events, it has taken no room. Only a full outbox refuses it.
         if missing <= 0 or not stream.pending + stream.rejected:
             return {}
-        if error := self._store.find_full_disk():  # A sync would free nothing.
+        if error := self._store.space.find_full_disk():  # A sync would free nothing.
             return {stream.project: error}
         problem = (
             f"the outbox is nearly full, and {stream.project} has {stream.rejected} rejected and {stream.pending}"
@@ -676,7 +677,7 @@ class Outbox:
                 (SELECT count(*) FROM events WHERE state = 'acknowledged')
             FROM pragma_page_count, pragma_freelist_count"""  # noqa: S608 - a constant
         [[used_bytes, unsent, acknowledged]] = self._store.query(select)
-        return self._store.spare_bytes() - COPY_RATIO * used_bytes * unsent / max(unsent + acknowledged, 1)
+        return self._store.space.spare_bytes() - COPY_RATIO * used_bytes * unsent / max(unsent + acknowledged, 1)
 
     @retry_repaired
     def pending_age_s(self, project: str) -> float:

@@ -137,7 +137,7 @@ class Reporter:
         except (HomeUnusable, OutboxFull) as error:
             return _name_fault(self._home, error)
         has_send_failed = self._home.conditions.get("outbox")  # Until then, events fit into the database's free pages.
-        return "disk_full" if has_send_failed and self._store.spare_bytes() <= 0 else None
+        return "disk_full" if has_send_failed and self._store.space.spare_bytes() <= 0 else None
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
         """Describe the outboxes that need attention most, if not all fit."""

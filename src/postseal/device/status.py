@@ -33,7 +33,8 @@ from postseal.device.repair import past_repairs
 from postseal.device.report import read_saved_state
 from postseal.device.results import WAITING
 from postseal.device.sender import rejected_condition
-from postseal.device.store import RESERVE_BYTES, Store
+from postseal.device.space import RESERVE_BYTES
+from postseal.device.store import Store
 from postseal.device.sync import name_projects
 from postseal.errors import (
     NEXT_RUN_RETRIES,
@@ -151,14 +152,14 @@ def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = 
             store.require_writable()
     except (HomeUnusable, OutboxFull) as error:
         return _status(home, identity, streams, error)
-    has_room = store.spare_bytes() > RESERVE_BYTES and home.can_store_file()
+    has_room = store.space.spare_bytes() > RESERVE_BYTES and home.can_store_file()
     checks_key = not (is_routine and os.path.exists(home.keyring))  # noqa: PTH110 - an I/O error must not raise
     age_s = max(ages_s.values(), default=0)
     status = _status(home, identity, streams, None, age_s, has_room=has_room, checks_key=checks_key)
     conditions = [*status.conditions, *_find_backlog(home, status, ages_s)]
     if full:
         conditions.append(full_of_results_condition(full))
-    if store.is_using_reserve() and not any(each.code == "disk_full" for each in conditions):
+    if store.space.is_using_reserve() and not any(each.code == "disk_full" for each in conditions):
         text = f"the disk under {home.root} is nearly full, so the device uses its reserve"
         conditions.append(Condition("disk", "disk_low", text, SPACE_ADVICE))
     return replace(status, conditions=conditions)

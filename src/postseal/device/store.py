@@ -21,7 +21,7 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
 from pathlib import Path
-from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
 from postseal.device import repair, system
@@ -43,6 +43,8 @@ from postseal.device.database import (
     create,
     database_error,
     disk_full,
+    file_inode,
+    file_size,
     has_our_schema,
     has_unsent_beyond,
     is_damage,
@@ -64,17 +66,14 @@ from postseal.device.home import (
     translate_disk_errors,
 )
 from postseal.device.logs import defer_records, log
+from postseal.device.space import COPY_RATIO, PROBE_BYTES, RESERVE_BYTES, DiskSpace, advise_on_copy
 from postseal.device.system import NO_SPACE
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import exists, open_private, rewrite_in_place
 
 STOPPING_TIMEOUT_S: Final = 3.0  # Replaces BUSY_TIMEOUT_S during a shutdown, for all waits together.
 STALLED_S: Final = 1.0  # If a queue for the write lock stands still for this long, its threads ignore their order.
-RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
-COPY_RATIO: Final = 1.1  # A copy can be larger than the database, because pages split and WAL frames have a header.
 FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, because other programs may fill the disk.
-PROBE_BYTES: Final = 4 * CHECKPOINT_BYTES  # Detects a quota while there is still room to checkpoint a full WAL.
-PROBE_INTERVAL_S: Final = 60.0
 VACUUM_PAGES: Final = 16  # Per transaction. Moving a page changes up to three others, and all must fit the reserve.
 CHECKPOINT_RETRY_S: Final = 60.0  # After each failure, the next durable transaction rewrites the WAL.
 WAL_SAFE, WAL_IN_DOUBT, WAL_FAILED = range(3)
@@ -98,22 +97,8 @@ def retry_repaired(function: Callable[P, T]) -> Callable[P, T]:
     return run
 
 
-def advise_on_copy(size_bytes: int) -> str:
-    """Return the advice for an operation that has no room to copy a database of this size."""
-    mebibytes = math.ceil((size_bytes * COPY_RATIO + RESERVE_BYTES) / (1 << 20))
-    return f"This needs about {mebibytes} MiB of free space. {DISK_ADVICE[errno.ENOSPC]}"
-
-
 class Locked(HomeUnusable):
     """Another thread or process has kept the write lock for too long."""
-
-
-class _Probe(NamedTuple):
-    """The result of a search for a quota."""
-
-    own_bytes: int  # The size of the database and its WAL at that time.
-    room_bytes: int
-    has_hit_limit: bool
 
 
 class Store:
@@ -123,14 +108,12 @@ class Store:
         self._is_signature_wrong = is_signature_wrong
         self._file, self._wal, self._wal_index = file, Path(f"{file}-wal"), Path(f"{file}-shm")
         self._folder, self._snapshot_file = file.parent, Path(f"{file}-copy")
-        self._reserve = file.with_name("reserve")
+        self.space = DiskSpace(file, lambda: self._lock)
         self.inode: Inode = None  # Changes with a repair or a restore.
         self._wal_inode: Inode = None
         self._wal_index_inode: Inode = None
         self._conditions = Conditions(file.parent)
         self._retry_checkpoint_s = math.inf  # When to check whether a failure to write the database has ended.
-        self._probe = _Probe(0, 0, has_hit_limit=False)
-        self._probe_again_s = -math.inf
         self._lock_file = file.with_name("writing")
         self._file_lock = FileLock(self._lock_file, self._explain_lock)
         self._writers = defaultdict[bool, list["queue.SimpleQueue[None]"]](list)  # The queues of `_write_lock`.
@@ -209,22 +192,17 @@ class Store:
             with suppress(OSError):
                 if exists(self._file.with_name("damaged")):  # A process died just before the end of its repair.
                     repair.finish(self._file)
-            if (spare_bytes := self.spare_bytes()) < RESERVE_BYTES:
-                repair.delete_damaged(self._file)
-            if spare_bytes < 0:
-                self._release_reserve()
-            elif 2 * CHECKPOINT_BYTES < spare_bytes < math.inf:
-                self._hold_reserve()
+            spare_bytes = self.space.adjust_reserve()
             # A WAL that no longer fits into the database would block every write, including deletions.
             if (
                 spare_bytes < 2 * CHECKPOINT_BYTES
-                or _size(self._wal) > CHECKPOINT_BYTES
+                or file_size(self._wal) > CHECKPOINT_BYTES
                 or time.monotonic() >= self._retry_checkpoint_s
             ):
                 self._checkpoint(current, "PASSIVE")
-            if durable and (_size(self._lock_file) != WAL_SAFE or not self._has_secured_wal):
+            if durable and (file_size(self._lock_file) != WAL_SAFE or not self._has_secured_wal):
                 self._secure_wal(current)
-            connection = self._move_to_new_file(current) if _size(self._lock_file) == WAL_FAILED else current
+            connection = self._move_to_new_file(current) if file_size(self._lock_file) == WAL_FAILED else current
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             try:
                 connection.execute("BEGIN IMMEDIATE")
@@ -270,20 +248,9 @@ class Store:
             [before] = database.execute("PRAGMA page_count").fetchone()
             yield database
             [after] = database.execute("PRAGMA page_count").fetchone()
-            if (new_bytes := (after - before) * repair.PAGE) <= 0:
-                return
-
-            def lacks(needed_bytes: int) -> bool:
-                if needed_bytes <= self.spare_bytes(reserve_bytes, 2 * new_bytes):
-                    return False
-                self._probe_again_s = -math.inf  # The shortage may have ended since the last probe.
-                return needed_bytes > self.spare_bytes(reserve_bytes, needed_bytes)
-
-            if lacks(2 * new_bytes):  # Each new page is written twice: to the WAL and to the database.
-                raise disk_full(self._file)
-            if keeps_room_for_copy and lacks(new_bytes + self._measure_copy(after * repair.PAGE)):
-                problem = f"the outbox is full, because a repair of {self._file} would need the remaining disk space"
-                raise OutboxFull(problem, f"Let the device sync. {DISK_ADVICE[errno.ENOSPC]}")
+            if after > before:
+                copy_bytes = after * repair.PAGE if keeps_room_for_copy else 0
+                self.space.require_room((after - before) * repair.PAGE, reserve_bytes, copy_bytes)
 
     def query(self, statement: str, *values: object) -> list[Any]:
         """Return the rows of one SELECT."""
@@ -295,82 +262,16 @@ class Store:
         with self.transaction(durable=durable) as database:
             database.execute(statement, values)
 
-    def spare_bytes(self, reserve_bytes: int = RESERVE_BYTES, needed_bytes: int = 0) -> float:
-        """Free disk space beyond the reserve. Infinite if the file system reports no size.
-
-        A quota counts only if it leaves less than about PROBE_BYTES beyond `needed_bytes`.
-        """
-        total, free = self._disk_bytes(needed_bytes)
-        return free - min(reserve_bytes, total // 4) if total else math.inf
-
-    def _hold_reserve(self) -> None:
-        """Keep RESERVE_BYTES in a file, where other programs cannot take them. Even a deletion needs room for a WAL."""
-        with suppress(OSError, HomeUnusable):
-            if (missing := RESERVE_BYTES - _size(self._reserve)) > 0:
-                with os.fdopen(open_private(self._reserve, os.O_APPEND), "ab") as file:
-                    file.write(os.urandom(missing))  # A file system may compress zeros.
-
-    def _release_reserve(self) -> None:
-        with suppress(OSError):
-            self._reserve.unlink()
-            self._probe_again_s = -math.inf
-            log.warning("the disk under %s is full, so the device uses its reserve. Free some space.", self._file)
-
-    def is_using_reserve(self) -> bool:
-        """Whether the reserve's file is gone, and would not leave enough room if it came back."""
-        is_held = os.path.exists(self._reserve)  # noqa: PTH110 - an I/O error must not end the status
-        return not is_held and self.spare_bytes(2 * RESERVE_BYTES) < 0
-
-    def find_full_disk(self) -> OutboxFull | None:
-        """Return an error if most of the disk reserve is gone. New events never use the reserve."""
-        return disk_full(self._file) if self.spare_bytes(RESERVE_BYTES // 2) < 0 else None
-
-    def _disk_bytes(self, needed_bytes: int = 0) -> tuple[int, int]:
-        """Like `system.disk_bytes`, but a quota that is nearly reached counts as a small disk. The size may be 0.
-
-        Waiting for a failed write would be too late, because a deletion also needs room.
-        """
-        total = free = 0
-        with suppress(OSError):
-            total, free = system.disk_bytes(self._folder)
-        if total and free < 2 * PROBE_BYTES + needed_bytes:  # A probe would take the last space from other writers.
-            return total, free
-        sizes = _size(self._file), _size(self._wal)
-        own, probe = sum(sizes), self._probe
-        # Other programs share the quota, so a probe is trusted only for the first quarter of the room that it found.
-        is_outgrown = abs(own - probe.own_bytes) + needed_bytes >= probe.room_bytes // 4
-        if is_outgrown or time.monotonic() >= self._probe_again_s:
-            wanted = PROBE_BYTES + needed_bytes
-            with self._lock:  # Concurrent probes could fill the disk, and a forked child would keep the probe's file.
-                room = system.probe_room(self._folder, max(sizes), wanted)
-                if room < (least := needed_bytes + RESERVE_BYTES) < 2 * room:  # `probe_room` may find only half.
-                    room = max(room, system.probe_room(self._folder, max(sizes), least))
-            self._probe = probe = _Probe(own, room, has_hit_limit=room != wanted)
-            self._probe_again_s = time.monotonic() + PROBE_INTERVAL_S
-        limit = probe.own_bytes + probe.room_bytes
-        return (limit, limit - own) if probe.has_hit_limit else (total, free)
-
     def spare_beyond_copy(self, needed_bytes: int = 0) -> float:
         """The spare space that a copy of the database would leave. A repair or a rename needs that copy.
 
         If the result exceeds `needed_bytes` by PROBE_BYTES, it may be only a lower bound.
         """
-        spare_bytes = self.spare_bytes(RESERVE_BYTES, needed_bytes)
-        size_bytes = _size(self._file) + _size(self._wal)  # An upper bound, which saves most sends a query.
-        if spare_bytes - self._measure_copy(size_bytes) < needed_bytes + PROBE_BYTES:
+        spare_bytes = self.space.spare_bytes(RESERVE_BYTES, needed_bytes)
+        size_bytes = file_size(self._file) + file_size(self._wal)  # An upper bound, which saves most sends a query.
+        if spare_bytes - self.space.measure_copy(size_bytes) < needed_bytes + PROBE_BYTES:
             size_bytes = self.query("PRAGMA page_count")[0][0] * repair.PAGE
-        return spare_bytes - self._measure_copy(size_bytes)
-
-    def _measure_copy(self, size_bytes: int) -> int:
-        """The free space that a copy needs. A repair can also take the space of earlier repairs' damaged files."""
-        growth_bytes = max(0, size_bytes - _size(self._file))  # New pages in the WAL will enlarge the file too.
-        return growth_bytes + max(0, math.ceil(size_bytes * COPY_RATIO) - self.measure_damaged())
-
-    def measure_damaged(self) -> int:
-        """The size of the damaged files of past repairs."""
-        with suppress(OSError):
-            return sum(damaged.stat().st_size for damaged in self._folder.glob(f"damaged-*/{self._file.name}*"))
-        return 0
+        return spare_bytes - self.space.measure_copy(size_bytes)
 
     def shrink(self, kept_pages: int = 0, *, has_floor: bool = True) -> None:
         """Return the free pages beyond `kept_pages` to the file system. A full disk or a shutdown ends this early.
@@ -378,7 +279,7 @@ class Store:
         With `has_floor`, the file keeps FLOOR_BYTES, or a quarter of a small disk.
         """
         floor_bytes = FLOOR_BYTES if has_floor else 0
-        floor_bytes = min(floor_bytes, self._disk_bytes()[0] // 4 or floor_bytes)
+        floor_bytes = min(floor_bytes, self.space.disk_bytes()[0] // 4 or floor_bytes)
         select = """
             SELECT auto_vacuum, min(freelist_count - ?, page_count - ?)
             FROM pragma_auto_vacuum, pragma_freelist_count, pragma_page_count"""
@@ -464,7 +365,7 @@ class Store:
         connection.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_S * 1_000:.0f}")
         if code in READ_ERRORS:
             raise Damaged
-        if _size(self._lock_file) == WAL_FAILED:
+        if file_size(self._lock_file) == WAL_FAILED:
             return
         if code != sqlite3.SQLITE_OK:
             self._set_wal_state(WAL_IN_DOUBT)
@@ -483,9 +384,9 @@ class Store:
         [pages] = connection.execute("PRAGMA page_count").fetchone()
         copy = Path(f"{self._file}.repaired")
         repair.delete_unfinished(self._file)
-        if (copy_bytes := pages * repair.PAGE) > self.spare_bytes(0, copy_bytes):
+        if (copy_bytes := pages * repair.PAGE) > self.space.spare_bytes(0, copy_bytes):
             repair.delete_damaged(self._file)
-        if copy_bytes > self.spare_bytes(0, copy_bytes):
+        if copy_bytes > self.space.spare_bytes(0, copy_bytes):
             self._rewrite_files(connection)
             return connection
         try:
@@ -520,7 +421,7 @@ class Store:
 
     def _checkpoint(self, connection: sqlite3.Connection, mode: str) -> int:
         """Copy the WAL into the database unless an fsync has failed, and return SQLite's result code."""
-        if _size(self._lock_file) == WAL_FAILED:
+        if file_size(self._lock_file) == WAL_FAILED:
             return sqlite3.SQLITE_IOERR_FSYNC
         try:
             [[is_busy, *_]] = self._execute_syncing(connection, f"PRAGMA wal_checkpoint({mode})")
@@ -537,7 +438,7 @@ class Store:
 
     def _execute_syncing(self, connection: sqlite3.Connection, statement: str) -> list[Any]:
         """Run a statement that calls fsync. The WAL is in doubt meanwhile, because the process may die at any time."""
-        self._set_wal_state(max(state := _size(self._lock_file), WAL_IN_DOUBT))
+        self._set_wal_state(max(state := file_size(self._lock_file), WAL_IN_DOUBT))
         try:
             rows = connection.execute(statement).fetchall()
         except sqlite3.OperationalError as error:
@@ -550,7 +451,8 @@ class Store:
 
     def _note_write_error(self, error: Exception) -> None:
         if result_code(error) in (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_FSYNC):
-            self._has_secured_wal, self._probe_again_s = False, -math.inf
+            self._has_secured_wal = False
+            self.space.expire_probe()
         if result_code(error) == sqlite3.SQLITE_IOERR_FSYNC:
             self._set_wal_state(WAL_FAILED)
 
@@ -636,7 +538,9 @@ class Store:
 
         A repair that does not fit stops the device, and cannot be undone while other processes have the files open.
         """
-        if (copy_bytes := _size(self._file) + _size(self._wal)) <= self.spare_bytes(RESERVE_BYTES, copy_bytes):
+        if (copy_bytes := file_size(self._file) + file_size(self._wal)) <= self.space.spare_bytes(
+            RESERVE_BYTES, copy_bytes
+        ):
             return False
         until_s = time.monotonic() + repair.READ_RETRY_S
         while not check_files(self._file, is_intact):
@@ -654,7 +558,7 @@ class Store:
             if is_damage(error, self._connection):
                 raise
             self._disconnect()
-            if _inode(self._file) != self.inode:
+            if file_inode(self._file) != self.inode:
                 raise Damaged from None  # Another process is replacing the file. The repair waits for its lock.
             if result_code(error) & 0xFF not in WAL_INDEX_ERRORS:
                 raise
@@ -672,20 +576,20 @@ class Store:
         return os.access(self._file, os.W_OK) and not system.is_read_only(self._folder)
 
     def _is_replaced(self) -> bool:
-        return (_inode(self._file), _inode(self._wal)) != (self.inode, self._wal_inode)
+        return (file_inode(self._file), file_inode(self._wal)) != (self.inode, self._wal_inode)
 
     def _save_deleted_wal(self, connection: sqlite3.Connection) -> None:
         """Copy a deleted WAL into the database. Closing does that only if no other process is connected.
 
         Once a new WAL exists, the shared WAL index may describe that file instead, so copying would cause damage.
         """
-        if (_inode(self._file), _inode(self._wal)) == (self.inode, None) and not self._has_lost_wal_index():
+        if (file_inode(self._file), file_inode(self._wal)) == (self.inode, None) and not self._has_lost_wal_index():
             with suppress(sqlite3.DatabaseError):  # The next connection notices a loss.
                 connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def _has_lost_wal_index(self) -> bool:
         """After the WAL index is deleted, this connection misses the commits of other processes."""
-        return self._connection is not None and _inode(self._wal_index) != self._wal_index_inode
+        return self._connection is not None and file_inode(self._wal_index) != self._wal_index_inode
 
     def _check_wal(self) -> None:
         """Repair a damaged WAL if the snapshot is unreadable. Usually the snapshot reveals the ignored commits."""
@@ -709,15 +613,15 @@ class Store:
     def _connect(self) -> sqlite3.Connection:
         """On damage the connection stays open, because closing it would delete a WAL that the repair needs."""
         snapshot = repair.read_snapshot(self._file)
-        self.inode = _inode(self._file)
+        self.inode = file_inode(self._file)
         # SQLite would treat an empty file as a new database and delete its WAL.
-        if self.inode is None or _size(self._file) < repair.PAGE:
+        if self.inode is None or file_size(self._file) < repair.PAGE:
             raise Damaged
         _connected_stores.add(self)
         with ExitStack() as stack:
             # A connection that fails to open the WAL index can delete the WAL when it closes, without a checkpoint.
             # A read-only connection never deletes it, so it opens the index first.
-            if _size(self._wal):
+            if file_size(self._wal):
                 stack.enter_context(closing(connect(self._file, mode="ro"))).execute("PRAGMA user_version").fetchall()
             self._connection = connect(self._file)
             [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
@@ -733,17 +637,17 @@ class Store:
             raise HomeUnusable(problem, "Use that release, or another home.")
         if snapshot is not None and contradicts(self._connection, snapshot):
             raise Damaged
-        self._wal_inode, self._wal_index_inode = _inode(self._wal), _inode(self._wal_index)
+        self._wal_inode, self._wal_index_inode = file_inode(self._wal), file_inode(self._wal_index)
         return self._connection
 
     def _connect_without_wal_index(self, *, is_immutable: bool) -> sqlite3.Connection:
         """Connect on a full or read-only disk, for one transaction: this either blocks or ignores other processes."""
-        lacks_wal = _inode(self._wal) is None and system.refuses_new_files(self._folder)
+        lacks_wal = file_inode(self._wal) is None and system.refuses_new_files(self._folder)
         if lacks_wal and not is_immutable:
             raise disk_full(self._file)
         if self._is_writable() and not lacks_wal:
             connection = connect(self._file)
-        elif not _size(self._wal):
+        elif not file_size(self._wal):
             return connect(self._file, mode="rw&immutable=1")  # This mode would ignore a WAL.
         elif system.is_read_only(self._folder):
             connection = connect(self._file, mode="ro&vfs=unix-none")  # The disk offers no write lock, and needs none.
@@ -756,7 +660,7 @@ class Store:
         if self._connection is not None and self._pid == os.getpid():
             connection, self._connection = self._connection, None
             with closing(connection), suppress(sqlite3.DatabaseError, UnicodeDecodeError, DeviceError):
-                if _size(self._lock_file) == WAL_FAILED:
+                if file_size(self._lock_file) == WAL_FAILED:
                     # The last connection checkpoints and deletes the WAL when it closes, unless it is read-only.
                     with closing(connect(self._file, mode="ro")) as last:
                         last.execute("PRAGMA user_version").fetchall()
@@ -788,7 +692,9 @@ class Store:
                     raise Unrepairable(problem, f"{DISK_ADVICE[errno.EROFS]} {advice}") from None
                 with self._write_lock(), self._lock, translate_disk_errors(self._file), translate_errors(self._file):
                     try:
-                        if _inode(self._file) == damaged.inode:  # Otherwise another thread or process has repaired it.
+                        if (
+                            file_inode(self._file) == damaged.inode
+                        ):  # Otherwise another thread or process has repaired it.
                             self._repair()
                     finally:
                         self._disconnect()
@@ -810,7 +716,7 @@ class Store:
                 result = repair.rebuild(self._file, create, self._is_signature_wrong, keeps_acknowledged=True)
         except OutboxFull:
             repair.delete_damaged(self._file)
-            self._release_reserve()
+            self.space.release_reserve()
             with self._translate_repair_errors():
                 result = repair.rebuild(self._file, create, self._is_signature_wrong, keeps_acknowledged=False)
         self._set_wal_state(WAL_SAFE)
@@ -821,15 +727,17 @@ class Store:
 
         Damage to the WAL cannot wait, because closing the connection would delete the WAL.
         """
-        copy_bytes = _size(self._file) + _size(self._wal)
-        room_bytes = self.spare_bytes(0, copy_bytes) + self.measure_damaged() + _size(self._reserve)
+        copy_bytes = file_size(self._file) + file_size(self._wal)
+        room_bytes = (
+            self.space.spare_bytes(0, copy_bytes) + self.space.measure_damaged() + file_size(self.space.reserve)
+        )
         if room_bytes >= copy_bytes * COPY_RATIO or self.inode is None or self._has_lost_wal_index():
             return False
         return check_files(self._file, lambda database: has_unsent_beyond(database, room_bytes))
 
     def _explain_no_room(self) -> tuple[str, str]:
         moved = self._folder / "damaged"
-        size_bytes = sum(_size(moved / path.name) or _size(path) for path in (self._file, self._wal))
+        size_bytes = sum(file_size(moved / path.name) or file_size(path) for path in (self._file, self._wal))
         return f"{self._file} is damaged, and the disk is too full to repair it", advise_on_copy(size_bytes)
 
     @contextmanager
@@ -859,20 +767,3 @@ def _disconnect_all() -> None:
     """The interpreter would close the connections without regard to a failed fsync."""
     for store in list(_connected_stores):
         store.disconnect_if_idle()
-
-
-def _stat(file: Path) -> os.stat_result | None:
-    try:
-        return file.stat()
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise file_error(file, "read", error) from None
-
-
-def _inode(file: Path) -> Inode:
-    return (stat.st_dev, stat.st_ino) if (stat := _stat(file)) else None
-
-
-def _size(file: Path) -> int:
-    return stat.st_size if (stat := _stat(file)) else 0
