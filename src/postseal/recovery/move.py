@@ -137,6 +137,8 @@ class Move:
             await _audit(target, self.account, Fence("active", move, source.number))
         self.on_step("activated")
         await wait_for_standbys(target, self.on_warning)
+        async with source.transaction():  # The deletion can take long, and an interruption must not undo this record.
+            await _audit(source, self.account, Fence("handed_over", move, target.number))
         async with source.transaction():
             await _delete_rows(source, keep=KEPT_TABLES)
         self.on_step("deleted")
@@ -213,10 +215,11 @@ class Move:
             return True
         if fence and fence.state == "moved":
             has_copy = copy == ("arriving", fence.move, source.number)
-            if has_copy and (has_data or self.is_source_outdated):
+            is_finished = not has_data or await _has_recorded(source, fence, "handed_over")
+            if has_copy and (self.is_source_outdated or not is_finished):
                 return True
-            if not has_data:
-                raise self._explain_empty_source(has_copy=has_copy)
+            if has_copy or not has_data:
+                raise self._explain_finished_move(has_copy=has_copy)
         if (copy is None or copy.state == "leaving") and await self._is_same_tenant():
             [(here,)], [(there,)] = await source.query(ARRIVED_AT), await target.query(ARRIVED_AT)
             raise conflict(
@@ -251,8 +254,8 @@ class Move:
             )
         return False
 
-    def _explain_empty_source(self, *, has_copy: bool) -> AdminError:
-        if has_copy:  # The source deletes its rows only after the activation.
+    def _explain_finished_move(self, *, has_copy: bool) -> AdminError:
+        if has_copy:
             return conflict(
                 f"This move was finished, but a restore or a failover has undone the activation in cell "
                 f"{self.target.number}. Run `postseal tenant list` in every other cell. If the tenant is active in "
