@@ -204,7 +204,7 @@ def test_a_restore_in_a_tenants_earlier_cell_is_reported(copy: Access):
     with as_owner(copy) as owner:
         owner.execute("UPDATE tenants SET went_back_at = '2100-01-01Z'")
         [[at]] = owner.execute("UPDATE tenants SET went_back_at = now() WHERE tenant = 'acme' RETURNING went_back_at")
-        assert recovered(copy).since == at
+        assert recovered(copy).since == asyncio.run(verify(copy)).went_back == at
         owner.execute("INSERT INTO fences (tenant, state) VALUES ('acme', 'deleting')")
     assert recovered(copy).since == before
 

@@ -110,14 +110,23 @@ async def last_rollback(connection: Connection) -> datetime | None:
     return row[0] if row else None
 
 
+# A tenant that was restored in another cell brings the time of that restore with it.
+# A time from a clock that was ahead would hide every later restore.
+LATEST_LOSS: LiteralString = """
+SELECT greatest(%s::timestamptz, max(went_back_at)) FROM tenants
+WHERE went_back_at <= now() AND tenant NOT IN (SELECT tenant FROM fences)
+"""
+
+
 async def find_rollback(connection: Connection) -> datetime | None:
-    """Like `last_rollback`, but return the current time for a rollback that is not recorded yet. Writes nothing."""
+    """Return when the cell or an active tenant last lost commits, or now if that is not recorded. Writes nothing."""
     [[now, is_standby]] = await (await connection.execute("SELECT now(), pg_is_in_recovery()")).fetchall()
     if not is_standby:  # READ_TIMELINE fails on a standby.
         [[timeline, *_, is_same_server]] = await (await connection.execute(READ_TIMELINE)).fetchall()
         if timeline and not is_same_server:
             return now
-    return await last_rollback(connection)
+    [[latest]] = await (await connection.execute(LATEST_LOSS, [await last_rollback(connection)])).fetchall()
+    return latest
 
 
 # Unix time in milliseconds exceeds any sequence assigned earlier, so the backup's age does not matter.

@@ -104,13 +104,6 @@ WHERE NOT retired AND NOT EXISTS (
 )
 """.replace("{columns}", COLUMNS)
 
-# A tenant that was restored in another cell brings the time of that restore with it.
-# A time from a clock that was ahead would hide every later restore.
-LATEST_LOSS: LiteralString = """
-SELECT greatest(%s::timestamptz, max(went_back_at)) FROM tenants
-WHERE went_back_at <= now() AND tenant NOT IN (SELECT tenant FROM fences)
-"""
-
 TENANTS_TO_RELEASE: LiteralString = """
 SELECT DISTINCT q.tenant FROM queue q
 WHERE q.stage = 'leased' AND q.due_at <= now() AND {retried} ORDER BY q.tenant
@@ -164,7 +157,7 @@ async def recover(
         await open_snapshot(connection)
         await connection.execute("SET LOCAL application_name = 'postseal recover'")  # See TERMINATE_FROZEN.
         [[at]] = await (await connection.execute("SELECT now()")).fetchall()
-        [[went_back]] = await (await connection.execute(LATEST_LOSS, [await find_rollback(connection)])).fetchall()
+        went_back = await find_rollback(connection)
         since = since or went_back
         leases = await _list(connection, LEASES, "destination", lambda row: Leases(*row))
         dead_letters = await _list(connection, DEAD_LETTERS, "destination, code", lambda row: DeadLetters(*row))
