@@ -5,20 +5,24 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+from argparse import Namespace
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from plane import PROJECT, Opened, Plane, beat, send
 
+from postseal.cli.own_device import _Receiver
 from postseal.device import Device, Event, client, enrolment, repair
 from postseal.device.home import TENANT_VARIABLE, Home
 from postseal.device.receive import ReceiveReport
 from postseal.device.results import Result, Results
 from postseal.errors import HomeUnusable, NotEnrolled, Unreachable
 from postseal.wire.identity import FLEET_CODE_PREFIX
+from until import until
 
 
 def overwrite(file: Path, offset: int, content: bytes) -> None:
@@ -241,6 +245,25 @@ def test_an_open_device_does_not_serve_a_new_tenant(plane: Plane, home: Path, de
     with pytest.raises(HomeUnusable, match="another tenant"):
         device.receive(print)
     assert codes(device) == ["home_replaced"]
+
+
+def test_the_receive_command_follows_its_home_to_a_new_tenant(plane: Plane, home: Path):
+    with _Receiver(Namespace(home=home, timeout=None, exec=None, follow=True)) as device:
+        (other := plane.with_tenant()).enrol(home, "sensor")
+        other.deliver("sensor")
+        assert device.receive(print).handled == 1
+
+
+def test_the_previous_devices_long_poll_does_not_delay_the_new_device(plane: Plane, home: Path, device: Device):
+    plane.enrol(new := home.with_name("new"), "renamed")
+    plane.deliver("renamed")
+    previous = device._workers.down
+    with patch.object(previous, "abort", wraps=previous.abort) as abort, device.connected(print):
+        until(lambda: previous._is_long_poll and not device._home.is_locked("syncing"))
+        home.rename(home.with_name("old"))
+        new.rename(home)
+        until(lambda: plane.states("renamed") == ["delivered"])
+        abort.assert_any_call(only_long_poll=True)
 
 
 def test_a_commands_program_sends_only_to_the_commands_tenant(

@@ -9,6 +9,7 @@ from typing import Final
 
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Command, Handlers, dispatch
+from postseal.device.home import HomeReplaced
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import is_waiting_for_keyring, read_identity
 from postseal.device.outbox import Outbox
@@ -165,8 +166,10 @@ class Background:
             if is_last or error.code == "no_thread":
                 raise
             may_retry = not error.retry_after_s  # Each project has its own pause, which must not delay the others.
-        except (OutboxFull, HomeUnusable):
+        except (OutboxFull, HomeUnusable) as error:
             is_unwritable = True
+            if isinstance(error, HomeReplaced):  # The new device waits until the previous device's requests have ended.
+                self._workers().down.abort(only_long_poll=True)
         self._disk_backoff = self._disk_backoff if is_unwritable else Backoff()
         until_s = time.monotonic() + (self._disk_backoff.pause_s(None) if is_unwritable else IDLE_SYNC_S)
         while not (self.flushing.is_set() or has_work() or time.monotonic() > until_s):
