@@ -305,6 +305,32 @@ def test_a_poll_that_supersedes_the_refresh_after_a_change_shows_the_change(page
     expect(page.locator("#before")).to_have_count(0)
 
 
+def test_a_refresh_that_hangs_marks_the_page_as_out_of_date(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "events")
+    page.evaluate("""() => {
+        const timeout = AbortSignal.timeout;
+        AbortSignal.timeout = () => timeout.call(AbortSignal, 0);
+        fetch = (url, options) => new Promise((_, reject) => options?.signal?.addEventListener('abort', reject));
+    }""")
+    page.locator("#live").press("Enter")
+    expect(page.locator("#stale")).to_be_visible()
+
+
+def test_a_change_that_ends_after_its_dialog_was_closed_is_shown(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Disable")
+    page.evaluate("""() => {
+        const real = fetch;
+        fetch = (...request) => new Promise((done) => { fetch = real; window.proceed = () => done(real(...request)); });
+    }""")
+    dialog.get_by_role("button").click()
+    page.locator("main h1").evaluate("(heading) => heading.id = 'before'")
+    page.keyboard.press("Escape")
+    page.wait_for_selector("#before", state="detached")
+    page.evaluate("proceed()")
+    expect(page.locator("a[data-dialog]:text-is('Enable')")).to_have_count(1)
+
+
 def test_remove_a_revoked_key(page: Page, tenant: Tenant):
     page.goto(tenant.base + "audit/keys")
     act(page, "Revoke", "valve")
