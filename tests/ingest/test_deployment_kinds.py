@@ -84,6 +84,20 @@ async def test_a_running_service_follows_changes_of_a_tenants_kind(access: Acces
         assert await send(device, 2) == "kind_unknown"
 
 
+@pytest.mark.parametrize("reason", [Reason.PAYLOAD_INVALID, Reason.KIND_UNKNOWN])
+async def test_a_repeat_is_a_duplicate_after_its_kind_has_changed(
+    access: Access, device: Device, tmp_path: Path, reason: Reason
+):
+    """Regression: after a lost acknowledgement, the stored event was rejected, and an operator sent it again."""
+    first, other = (device.envelope(1, data=GOOD | {"note": note}) for note in "ab")
+    async with running_service(kinds_dir(tmp_path, SCHEMA), access) as service:
+        await service.inbox.receive(device.inbound(first))
+    narrowed = kinds_dir(tmp_path, infer_schema([GOOD | {"note": 1}]))
+    async with running_service(narrowed if reason is Reason.PAYLOAD_INVALID else Settings(), access) as service:
+        verdicts = [await service.inbox.receive(device.inbound(each)) for each in (first, other)]
+    assert [each.outcome if isinstance(each, Receipt) else each.reason for each in verdicts] == ["duplicate", reason]
+
+
 def large_kind(name: str) -> NewKind:
     """A kind whose estimated size is between a seventh and a sixth of a tenant's limit."""
     note = {"anyOf": [{"type": "string", "pattern": "^a{42}$"}] * 40}

@@ -451,6 +451,8 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
         key=group.keys.get((key.tenant, entry.keyid), KeyState.REMOVED),
         window=window,
     )
+    if entry.refusal and result is not Outcome.DUPLICATE:
+        return decide_entry(group, entry.refusal, window)
     if isinstance(result, Reason):
         group.audits.append((entry, "refused", result))
         refusal = Refusal(result, entry.correlation_id, event_identity=identity)

@@ -204,7 +204,7 @@ class Inbox:
     ) -> Entry:
         """Check the route, key, signature and payload. The caller pays for the CPU time of a large payload."""
         run: Callable[..., Any] = partial(self._run_charged, caller) if is_large else operator.call
-        project = None
+        project = refusal = None
         try:
             parsed: ParsedPayload = run(parse_payload, envelope.payload)
             route = parsed.route()
@@ -217,15 +217,14 @@ class Inbox:
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
             if kind := run(lambda: parsed.custom_kind):  # 4, beginning with the canonical form
                 kinds = await self._find_kind(caller, kind, unknown_kinds)
-                event = self._run_charged(caller, validate_event, parsed, kinds)  # A schema can be slow on little data.
-            else:
-                event = run(validate_event, parsed)
-            if isinstance(event.data, CommandResult):
-                await self._require_own_command(caller, project, event.data, names.idempotency_key)
+                try:
+                    self._run_charged(caller, validate_event, parsed, kinds)  # A schema can be slow on little data.
+                except Refused as refused:  # An earlier schema may have accepted this envelope.
+                    refusal = _refuse_envelope(caller, project, envelope, refused)
+            elif isinstance(data := run(validate_event, parsed).data, CommandResult):
+                await self._require_own_command(caller, project, data, names.idempotency_key)
         except Refused as refused:
-            return AuditOnly(
-                caller, refused.reason, new_correlation_id(), project, envelope.identity, detail=refused.detail
-            )
+            return _refuse_envelope(caller, project, envelope, refused)
         return Arrival(
             caller=caller,
             project=project,
@@ -238,6 +237,7 @@ class Inbox:
             payload=envelope.payload,
             signature=envelope.signature,
             correlation_id=new_correlation_id(),
+            refusal=refusal,
         )
 
     async def _commit_batch(self, entries: list[Entry]) -> list[Verdict]:
@@ -343,6 +343,10 @@ def split_lines(body: bytes) -> list[bytes]:
     """Split a batch on LF, allowing a trailing LF. Splitting stops once there are too many lines."""
     # `BytesIO` finds line ends ten times as fast as `bytes.split`.
     return [line.removesuffix(b"\n") for line in islice(BytesIO(body), MAX_BATCH_LINES + 1)]
+
+
+def _refuse_envelope(caller: VerifiedIdentity, project: str | None, envelope: Envelope, refused: Refused) -> AuditOnly:
+    return AuditOnly(caller, refused.reason, new_correlation_id(), project, envelope.identity, detail=refused.detail)
 
 
 def _undecodable(caller: VerifiedIdentity, body: bytes, refused: Refused) -> AuditOnly:

@@ -34,7 +34,7 @@ ENVELOPE = "envelope"  # the audit action
 
 
 class Arrival(Struct, frozen=True, gc=False):
-    """An envelope that passed checks 1 to 4."""
+    """An envelope that passed checks 1 to 4, unless it has a `refusal`."""
 
     caller: VerifiedIdentity
     project: str
@@ -47,6 +47,7 @@ class Arrival(Struct, frozen=True, gc=False):
     payload: bytes
     signature: bytes
     correlation_id: bytes
+    refusal: "AuditOnly | None" = None  # from a custom kind's current schema, which does not apply to a duplicate
     traceparent: str | None = None
     undecodable: ClassVar[bool] = False
     occurrences: ClassVar[int] = 1
