@@ -482,6 +482,25 @@ def test_idle_connection_is_evicted_for_a_new_one(site: Site, monkeypatch: pytes
         assert other.ask(get("/healthz")).status == 200
 
 
+@pytest.mark.parametrize("shares", [4, 1], ids=["over its share", "within its share"])
+def test_a_slow_upload_is_evicted_last(site: Site, monkeypatch: pytest.MonkeyPatch, shares: int) -> None:
+    """Regression: the upload counted as idle, so each new connection of a flooding tenant closed one."""
+    monkeypatch.setattr(server, "EVICTABLE_S", 0.0)
+    monkeypatch.setattr(server, "SHARES", shares)
+    rival = enrol(site.access, tenant=f"flood-{shares}")
+    with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
+        clients = [stack.enter_context(small.client()) for _ in range(4)]
+        for client, device in zip(clients, [site.device, rival, rival, rival], strict=True):
+            headers = {"content_type": ENVELOPE, "transfer_encoding": "chunked", "expect": "100-continue"}
+            client.send(request("POST", "/v1/envelopes", credential=device.token.reveal(), **headers))
+            assert client.answer().status == 100
+        assert small.ask(get("/healthz")).status == 200
+        if shares == 1:
+            assert clients[0].is_closed()
+        else:
+            assert clients[0].ask(b"1\r\nx\r\n0\r\n\r\n").reason == "envelope_malformed"
+
+
 def test_large_pipelined_body_is_discarded(site: Site) -> None:
     device = enrol(site.access, "large-behind")
     with site.client() as client, as_owner(site.access) as owner, owner.transaction():

@@ -295,17 +295,24 @@ class Guard:
 
     def make_room(self, network: str) -> bool:
         """Close a connection for a new one from `network`. Return whether one could be closed."""
-        idle, since_s = next(iter(self.idle_since.items()), (None, math.inf))
         victim = (
             self.anonymous.find_oldest()
-            or (idle if time.monotonic() - since_s >= EVICTABLE_S else None)
+            or self._find_idle(spares_uploads=True)
             or self.by_peer.find_over_share(network)
             or self.by_tenant.find_over_share(UNKNOWN_TENANT)
+            or self._find_idle(spares_uploads=False)
         )
         if victim:
             self.discard(victim)
             victim.transport.abort()
         return victim is not None
+
+    def _find_idle(self, *, spares_uploads: bool) -> "Connection | None":
+        """Return the connection that has waited longest for a complete request, if that is at least EVICTABLE_S."""
+        for connection, since_s in self.idle_since.items():
+            if not (spares_uploads and connection.is_serving_tenant):
+                return connection if time.monotonic() - since_s >= EVICTABLE_S else None
+        return None
 
     def discard(self, connection: "Connection") -> None:
         """Stop counting a connection."""
@@ -603,6 +610,11 @@ class Connection(asyncio.BufferedProtocol):
             self._guard.idle_since[self] = time.monotonic()
             if self._buffer:
                 self._parse()
+
+    @property
+    def is_serving_tenant(self) -> bool:
+        """Whether an authenticated request is in progress."""
+        return self._handler is not None and self._handler[1].tenant is not None
 
     def _set_tenant(self, tenant: str | None) -> None:
         if self._is_closed:
