@@ -388,7 +388,8 @@ def test_a_bulk_revocation_that_fails_prints_the_warnings_of_its_committed_part(
     monkeypatch.setattr(Operator, "fetch", fail_on_second_page)
     ran = local("credential", "revoke", tenant, "--all", "--device", "d1", "--project", "apollo", "--yes")
     assert (ran.code, "the connection was lost" in ran.err) == (1, True)
-    assert "warning: the device's newest credential is not revoked" in ran.err
+    assert "warning: the newest credential of 'd1' is not revoked" in ran.err
+    assert "credential.revoke" in local("audit", "list", tenant, "--device", "d1").text
 
 
 def test_a_failing_wait_is_retried_and_prints_the_command(cli: Cli, url: str, send: tuple[str, ...]) -> None:

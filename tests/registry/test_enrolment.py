@@ -183,7 +183,7 @@ async def test_retries_are_limited_for_each_code(applicant: Applicant, monkeypat
         await applicant.assert_refused(code)
 
 
-async def test_bulk_revocation_takes_one_step_for_each_chain(
+async def test_bulk_revocation_takes_one_step_for_a_chain_and_skips_replaced_chains(
     applicant: Applicant, access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("postseal.registry.credentials.ROWS_PER_STEP", 2)
@@ -191,7 +191,7 @@ async def test_bulk_revocation_takes_one_step_for_each_chain(
         execute(access, "UPDATE credentials SET expires_at = now()")
         code = await invited(applicant, adds_key=adds_key)
         newest = [await applicant.send(code) for _ in range(3)][-1]
-    assert [(await revoke_credentials(applicant.operator, CredentialFilter())).revoked for _ in range(2)] == [2, 0]
+    assert [(await revoke_credentials(applicant.operator, CredentialFilter())).revoked for _ in range(2)] == [1, 0]
     assert await identity_of(access, newest.credential) is None
 
 

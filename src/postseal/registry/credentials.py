@@ -295,13 +295,13 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
         )
     if device and await operator.execute(IS_NEWEST_SPARED, device=device):
         operator.warnings.add(
-            "the device's newest credential is not revoked, but the device cannot recover it now: if it expires before"
-            " the device renews it, enrol the device again with `postseal device invite --add-key`"
+            f"the newest credential of {device!r} is not revoked, but the device cannot recover it now: if it expires"
+            " before the device renews it, enrol the device again with `postseal device invite --add-key`"
         )
     # An operator may revoke its own credential, so skip the check at commit. REVOKE has locked the row already.
     if request.credential == operator.credential_id:
         operator.credential_id = ""
-    await operator.audit("credential.revoke", credentialId=request.credential)
+    await operator.audit("credential.revoke", credentialId=request.credential, **({"device": device} if device else {}))
 
 
 class CredentialFilter(Request):
@@ -320,6 +320,7 @@ class Revoked(Result):
 
 class _Candidate(Struct):
     credential_id: str
+    device: str | None
     chain: str
     generation: int
     matches: bool
@@ -329,7 +330,7 @@ class _Candidate(Struct):
 # A device's expired credential matches too, because it may be recoverable. Rows that do not match are also returned,
 # so that LIMIT bounds the scan.
 SCAN: LiteralString = """
-SELECT credential_id, chain, generation, revoked_at IS NULL AND clock_timestamp() < expires_at AS is_valid,
+SELECT credential_id, device, chain, generation, revoked_at IS NULL AND clock_timestamp() < expires_at AS is_valid,
        revoked_at IS NULL AND (device IS NOT NULL OR clock_timestamp() < expires_at)
        AND (%(role)s::text IS NULL OR role = %(role)s)
        AND (%(project)s::text IS NULL OR %(project)s = ANY (projects)) AS matches
@@ -353,13 +354,13 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
     """Revoke all credentials that match the filters. After a failure, some may already be revoked."""
     if request.device:
         await operator.transact(require_visible, request.device)
-    newest, revoked, last = dict[str, int](), set[str](), None
+    newest, revoked, last = dict[str | None, int](), set[str](), None
     while page := await operator.transact(Operator.fetch, _Candidate, SCAN, request, last=last, limit=ROWS_PER_STEP):
         for each in page:
-            is_newest = each.generation > newest.get(each.chain, 0)
+            is_newest = each.generation > newest.get(each.device, 0)
             if is_newest:
-                newest[each.chain] = each.generation
-            # Of a chain's expired credentials, only the newest can be recovered.
+                newest[each.device] = each.generation
+            # Only a device's newest credential can be recovered. Revoking an older, expired one would prevent that.
             if each.matches and (each.chain not in revoked if each.is_valid else is_newest):
                 with suppress(AdminError):  # Revoked in the meantime.
                     # The device may have renewed or recovered the credential since the scan.
