@@ -127,6 +127,13 @@ def test_key_commands_manage_tenant_signing_keys(commands: Cli, access: Access, 
     assert "PRIVATE" not in json.dumps(rotated)
 
 
+def test_a_rotation_warns_if_devices_cannot_know_the_new_key(commands: Cli) -> None:
+    commands("key", "create", "acme")
+    usual = commands("key", "rotate", "acme", "--json")
+    commands("key", "revoke", "acme", usual.document["nextKeyid"])
+    assert ["must enrol again" in each.err for each in (usual, commands("key", "rotate", "acme"))] == [False, True]
+
+
 def test_revoking_the_active_signing_key_warns_and_names_the_fix(commands: Cli) -> None:
     created = commands("key", "create", "acme", "--json").document
     revoked = commands("key", "revoke", "acme", created["keyid"])
