@@ -152,6 +152,16 @@ def test_login_allow_warns_of_privileges_beyond_intents(on_database: Cli, access
     assert [(run.code, "is not confined" in run.err) for run in (before, after)] == [(0, False), (0, True)]
 
 
+@pytest.mark.parametrize("change", ['REVOKE postseal_enqueue FROM "{}"', 'ALTER ROLE "{}" NOLOGIN'])
+def test_login_allow_warns_of_a_role_that_cannot_insert(on_database: Cli, access: Access, change: str):
+    enrol(access)
+    with new_application(access) as application, as_owner(access) as owner:
+        allow = ("login", "allow", "acme", application.login, "--project", "apollo")
+        assert "cannot insert" not in on_database(*allow).err
+        owner.execute(change.format(application.login).encode())
+        assert "cannot insert" in on_database(*allow).err
+
+
 def test_an_application_cannot_forge_an_unfinished_restore(
     on_database: Cli, access: Access, empty: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

@@ -167,6 +167,9 @@ WHERE pg_has_role(%(login)s::name, oid, 'MEMBER')
       WHERE has_any_column_privilege(oid, name, 'SELECT, INSERT, UPDATE')
   ))
 """
+CAN_INSERT: LiteralString = """
+SELECT FROM pg_roles WHERE rolname = %(login)s AND rolcanlogin AND has_any_column_privilege(oid, 'intents', 'INSERT')
+"""
 INSERT_LOGIN: LiteralString = """
 INSERT INTO enqueue_logins (login, tenant, projects, role)
 VALUES (%(login)s, %(tenant)s, %(projects)s, to_regrole(quote_ident(%(login)s))) ON CONFLICT DO NOTHING
@@ -211,6 +214,11 @@ async def allow_login(operator: Operator, request: NewLogin) -> Login:
     cursor = await operator.connection.execute(OTHER_TENANTS, [request.login, operator.tenant])
     if others := ", ".join([tenant async for (tenant,) in cursor]):
         operator.warnings.add(f"login {request.login!r} may also insert intents for other tenants ({others})")
+    if not await operator.execute(CAN_INSERT, request):
+        operator.warnings.add(
+            f"login {request.login!r} cannot insert intents yet: give it LOGIN and INHERIT, and then grant it the role "
+            f"{operator.settings.role_prefix}_enqueue. Allowing a group does not allow its members"
+        )
     if await operator.execute(FIND_WIDER_PRIVILEGES, request):
         operator.warnings.add(
             f"login {request.login!r} is not confined to these projects, because it can create schemas or use "
