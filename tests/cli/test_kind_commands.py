@@ -31,7 +31,11 @@ def test_an_inferred_schema_is_stored_shown_and_removed(
 
     file.write_text(file.read_text().replace("number", "string"))
     assert "#/properties/celsius: a string needs maxLength" in on_database("kind", "put", "acme", file).why
+    on_database("kind", "put", "acme", other)
     monkeypatch.setenv("POSTSEAL_KINDS_DIR", str(tmp_path))
+    assert "kinds_dir" in on_database("kind", "list", "acme").err
+    for verb in ("show", "remove", "show"):
+        assert "kinds_dir" in on_database("kind", verb, "acme", other.stem).err
     assert "kinds_dir" in on_database("kind", "put", "acme", other).why
 
 

@@ -10,6 +10,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Final, LiteralString
 
@@ -100,6 +101,12 @@ def _is_in_kinds_dir(operator: Operator, name: str) -> bool:
     return bool((folder := operator.settings.kinds_dir) and exists(Path(folder, f"{name}.json")))
 
 
+def _warn_if_overridden(operator: Operator, name: str) -> None:
+    with suppress(OSError):  # The operation does not need the folder.
+        if _is_in_kinds_dir(operator, name):
+            operator.warnings.add(f"the service uses {name}.json in `kinds_dir` instead of a tenant's kind")
+
+
 def _read_schema(name: str) -> Any:
     with sys.stdin.buffer if name == "-" else Path(name).open("rb") as file:
         raw = file.read(MAX_SCHEMA_BYTES + 1)
@@ -187,7 +194,10 @@ WHERE tenant = %(tenant)s ORDER BY kind
 @operation("GET", PATH, checks_projects=True, command="kind list TENANT")
 async def list_kinds(operator: Operator, _: Request) -> KindList:
     """List a tenant's kinds."""
-    return KindList(await operator.fetch(StoredKind, LIST_KINDS, covers_tenant=await operator.covers_tenant()))
+    kinds = await operator.fetch(StoredKind, LIST_KINDS, covers_tenant=await operator.covers_tenant())
+    for each in kinds:
+        _warn_if_overridden(operator, each.kind)
+    return KindList(kinds)
 
 
 class KindName(Request):
@@ -213,6 +223,7 @@ async def show_kind(operator: Operator, request: KindName) -> KindSchema:
     query = "SELECT schema FROM kinds WHERE tenant = %(tenant)s AND kind = %(kind)s"
     if not (rows := await operator.fetch(KindSchema, query, request)):
         raise _not_found(operator, request.kind)
+    _warn_if_overridden(operator, request.kind)
     return rows[0]
 
 
@@ -223,6 +234,7 @@ async def remove_kind(operator: Operator, request: KindName) -> None:
     """Remove a kind. Accepted events stay readable, and devices keep new events until the kind returns."""
     if not await operator.execute("DELETE FROM kinds WHERE tenant = %(tenant)s AND kind = %(kind)s", request):
         raise _not_found(operator, request.kind)
+    _warn_if_overridden(operator, request.kind)
     await operator.audit("kind.remove", kind=request.kind)
 
 
@@ -258,4 +270,5 @@ async def infer_kind(_: Operator, request: Examples) -> KindSchema:
 
 
 def _not_found(operator: Operator, kind: str) -> AdminError:
-    return AdminError(Reason.NOT_FOUND, f"tenant {operator.tenant!r} has no kind {kind!r}: see `postseal kind list`")
+    advice = "see `postseal kind list`" + (" and the files in `kinds_dir`" if operator.settings.kinds_dir else "")
+    return AdminError(Reason.NOT_FOUND, f"tenant {operator.tenant!r} has no kind {kind!r}: {advice}")
