@@ -175,7 +175,7 @@ SELECT scope.project, 'intents/' || c.code,
 FROM unnest(%(scope)s::text[]) AS scope (project), (VALUES
     ('destination_unknown', 'create the destination. If it cannot exist, cancel only the intents for that destination'),
     ('idempotency_conflict', 'send them with new keys and ids, and cancel the refused ones'),
-    ('payload_invalid', 'register the kind if it is missing, or else cancel them'),
+    ('payload_invalid', 'add or widen the kind, and they are retried. Cancel them only if their data is wrong'),
     ('signing_key_missing', 'give the workers the file of the signing key, or run `postseal key create`'),
     ('signing_failed', 'read `not_signed` in the log of the worker')
 ) AS c (code, remedy), LATERAL (
@@ -310,7 +310,9 @@ RULES: Final = (
     Rule(
         AlertKind.KEY_EXPIRING,
         [
-            _about_devices("uses a key that ends soon: run `postseal device rotate-key` on it", DEVICE_KEY_ENDS),
+            _about_devices(
+                "uses a key that ends soon: enrol it again with `postseal device invite --add-key`", DEVICE_KEY_ENDS
+            ),
             SIGNING_KEY_ENDS,
         ],
     ),
