@@ -115,6 +115,11 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
                 if denials.has_denied_subscription:  # The library subscribes to its inbox only once.
                     await close(self)
 
+        async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
+            await super()._process_info(info, initial_connection)
+            if (max_bytes := info.get("max_payload", 0)) > 0:  # The library ignores an account's limit, sent later.
+                self._max_payload = max_bytes
+
         async def _process_err(self, err_msg: str) -> None:
             await super()._process_err(err_msg)
             self._err = denials.on_error(err_msg) or self._err

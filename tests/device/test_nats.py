@@ -646,6 +646,16 @@ async def test_sender_names_both_size_limits(broker: Broker, client: Client):
             assert re.search("max_payload.*max_msg_size", str(failed.advice))
 
 
+async def test_a_connection_knows_the_size_limit_of_its_account(tmp_path: Path):
+    """Regression: each larger delivery made the broker close the connection that the tenant's deliveries share."""
+    with closing(Broker(tmp_path)) as broker:
+        broker.config.write_text(broker.config.read_text().replace("jetstream: enabled", "limits: {max_payload: 4096}"))
+        broker.start()
+        async with await connections.connect(broker.url) as client:
+            await client.flush(int(WAIT_LIMIT_S))
+            assert client.max_payload == 4096
+
+
 async def test_sender_uses_nearly_all_of_the_brokers_size_limit(broker: Broker, client: Client):
     """A margin of 4 KiB for the headers refused every message if the limit was small."""
     await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])

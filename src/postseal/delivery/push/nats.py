@@ -39,7 +39,7 @@ _log = structlog.get_logger("postseal.nats")
 _TOO_LARGE = AttemptResult(
     Code.STATUS_4XX,
     status=HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-    advice="The message is too large. Raise the broker's max_payload, or the stream's max_msg_size.",
+    advice="The message is too large. Raise max_payload for the broker and the account, or the stream's max_msg_size.",
 )
 
 
@@ -168,7 +168,7 @@ class NatsSender:
             # A stream without a leader looks like a missing stream. The receiver is not at fault in either case.
             advice = (
                 f"JetStream is unavailable, or has no stream {stream} with the subjects {prefix}.>. "
-                "Check that the stream exists, has a leader and fits the account's storage limit."
+                "Check that the stream exists and has a leader, and that the broker and the account have room."
             )
             return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
         return AttemptResult()
