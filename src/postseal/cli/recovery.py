@@ -44,6 +44,7 @@ RESTORED_WITH_VIOLATIONS = 3
 STREAM_COLUMNS = ("tenant", "project", "producer", "contiguousThrough", "highest", "replayFloor", "missing")
 WENT_BACK = (
     "A restore or failover was detected at {}. The latest changes may be lost.\n"
+    "Check recent legal holds and revocations at once, and repeat any that are missing.\n"
     "Destinations skip the sequences that receivers may have seen. Enqueue lost deliveries again.\n"
     "This message is also expected after a major upgrade of PostgreSQL, which loses nothing."
 )

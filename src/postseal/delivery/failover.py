@@ -84,7 +84,11 @@ async def check_timeline(connection: Connection, read: tuple[Any, ...] | None, s
         return timeline
     await begin_timeline(connection, after=timeline or 0)
     if timeline:
-        _log.warning("database_went_back", action="destinations skip the sequences that receivers may know")
+        _log.warning(
+            "database_went_back",
+            action="destinations skip the sequences that receivers may know",
+            advice="check recent legal holds and revocations, and run `postseal recover`",
+        )
     return (timeline or 0) + 1
 
 
