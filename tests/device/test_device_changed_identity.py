@@ -17,6 +17,7 @@ from plane import PROJECT, Opened, Plane, beat, send
 
 from postseal.cli.own_device import _Receiver
 from postseal.device import Device, Event, client, enrolment, repair
+from postseal.device.batches import post_batch
 from postseal.device.home import TENANT_VARIABLE, Home
 from postseal.device.receive import ReceiveReport
 from postseal.device.results import Result, Results
@@ -131,6 +132,25 @@ def test_an_event_of_another_tenant_is_neither_saved_nor_signed_again(
     other.enrol(home, "renamed")
     opened(home).sync()
     assert other.numbers("renamed") == []
+
+
+@pytest.mark.parametrize("is_retired", [True, False], ids=["retired", "revoked"])
+def test_a_rename_does_not_repeat_stored_events_behind_a_refused_one(
+    plane: Plane, home: Path, device: Device, *, is_retired: bool
+):
+    send(device, 1)
+    device.sync()
+    send(device, 2, 3, 4, 5)
+    _, *unacknowledged, _ = device.outbox.load([*device.outbox.pending_sizes(PROJECT, 4)])
+    post_batch(device._workers.down, unacknowledged, 0)
+    if is_retired:
+        plane.retire("sensor")
+    else:
+        plane.revoke_key(unacknowledged[0].keyid)
+    device.outbox.block(PROJECT, "stream_retired" if is_retired else "key_revoked")
+    plane.enrol(home, "renamed")
+    device.sync()
+    assert (plane.numbers("sensor"), plane.numbers("renamed")) == ([1, 3, 4], [2, 5])
 
 
 def test_a_waiting_result_does_not_reach_another_tenant(

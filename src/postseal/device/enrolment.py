@@ -36,7 +36,7 @@ from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.repair import PAGE, can_repair, discard_snapshot
 from postseal.device.responses import ForeignResponse, Response, advise_on_request
 from postseal.device.results import Results, write_waiting
-from postseal.device.sender import explain_blocked, read_stream
+from postseal.device.sender import explain_blocked, read_stream, settle_duplicates
 from postseal.device.settlements import SETTLE_PATH, confirm_settlements
 from postseal.device.space import advise_on_copy
 from postseal.device.store import Store, retry_repaired
@@ -365,9 +365,13 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
         "To go on without this check, add --skip-sync. It deletes the copies of acknowledged events,"
         " and a pending event may arrive under both names. To keep the copies, choose another home."
     )
-    with closing(Syncer(home, store, keys, Outbox(store, keys), connect)) as syncer:
+    outbox = Outbox(store, keys)
+    with closing(Syncer(home, store, keys, outbox, connect)) as syncer, closing(connect()) as http:
         try:
             syncer.flush()
+            for stream in outbox.streams():
+                if stream.blocked in (Reason.STREAM_RETIRED, Reason.KEY_REVOKED, Reason.KEY_RETIRED):
+                    settle_duplicates(http, store, outbox, stream.project)
         except Unreachable as error:
             raise Unreachable(f"{problem}: {error.problem}", error.retry_after_s, advice, code=error.code) from None
         except NotEnrolled as error:

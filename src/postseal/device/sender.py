@@ -624,6 +624,23 @@ class Sender:
             condition_log.warning("%s", condition)
 
 
+def settle_duplicates(http: HttpClient, store: Store, outbox: Outbox, project: str) -> None:
+    """Resend the pending events whose sequences the service has, and record the acknowledgements. Raises Unreachable.
+
+    A blocked stream stops at its first refused event, but the service may have stored later ones.
+    """
+    remote, after = fetch_stream(http, store, project), 0
+    while remote and (events := outbox.load([*outbox.pending_sizes(project, 1, after)])):
+        if (after := events[0].sequence) > remote.highest:
+            return
+        if not any(gap.first <= after <= gap.last for gap in remote.missing):
+            [verdict], now_ms = post_batch(http, events, 0.0)
+            if verdict.outcome:
+                outbox.settle([(events[0], None)], now_ms)
+            elif verdict.reason == Reason.UNAVAILABLE:
+                raise _deferred()
+
+
 def fetch_stream(http: HttpClient, store: Store, project: str) -> RemoteStream | None:
     """Return the service's stream, or None if the device has no access to the project."""
     device = read_identity(store).device
