@@ -16,6 +16,7 @@ from plane import Opened, Plane, program, send, set_url
 
 from postseal.cli import own_device
 from postseal.device import Command, Device, Unreachable, background, claims, client
+from postseal.device.claims import Claim
 from postseal.device.commands import Handler
 from until import WAIT_LIMIT_S, until
 
@@ -379,3 +380,23 @@ def test_a_partly_accepted_batch_counts_as_progress(
     send(device := opened(home), *range(1, 7))
     assert device.sync(retry_for_s=0).acknowledged == 6
     assert plane.numbers("sensor") == [*range(1, 7)]
+
+
+def test_a_command_that_arrives_as_the_upload_ends_is_handled(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the command was released, so the next call claimed nothing, and the application stopped draining."""
+    receiver, has_arrived, report = device._workers.receiver, threading.Event(), client.ReceiveReport()
+    handle_claim = receiver._handle_claim
+
+    def handle_after_upload(claim: Claim) -> None:
+        has_arrived.set()
+        until(receiver._claims.stop.is_set)
+        handle_claim(claim)
+
+    monkeypatch.setattr(client, "UPLOAD_POLL_S", 0.001)
+    monkeypatch.setattr(device, "_sync_now", lambda *_: until(has_arrived.is_set))
+    monkeypatch.setattr(receiver, "_handle_claim", handle_after_upload)
+    plane.deliver("sensor")
+    device._upload_while_receiving({"apollo"}, print, report)
+    assert (report.handled, plane.states("sensor")) == (1, ["delivered"])

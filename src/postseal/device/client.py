@@ -327,7 +327,7 @@ class Device:
                 if self._home.is_locked("receiving") or is_throttled:
                     continue  # Another receiver serves the commands, or the upload needs all that a rate limit allows.
                 try:
-                    self._receive(handler, wait_s=0, stop=has_ended, report=report)
+                    self._receive(handler, wait_s=0, stop=has_ended, report=report, finishes_claim=True)
                 except DeviceError as error:
                     pause_s += background.pause_after(error, backoff, 1)
                 else:

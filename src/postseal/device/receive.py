@@ -116,6 +116,7 @@ class _Call:
     thread_id: int | None = None  # Of the calling thread, until the call ends.
     has_ended_in_handler: bool = False  # An exception such as SystemExit has left a handler, and ends the call.
     upload: Callable[[], object] | None = None  # Sends the stored results.
+    finishes_claim: bool = False  # `stop` ends the waits, but the commands that have arrived are still handled.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
@@ -177,6 +178,7 @@ class Receiver:
         in_threads: bool = False,
         upload: Callable[[], object] | None = None,
         report: ReceiveReport | None = None,
+        finishes_claim: bool = False,
     ) -> ReceiveReport:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled.
 
@@ -199,7 +201,9 @@ class Receiver:
             self._home.lock("receiving", stop, timeout_s=0 if handler is None else None) as is_locked,
         ):
             if is_locked:
-                self._call = _Call(handler, report, in_threads, threading.get_ident(), upload=upload)
+                self._call = _Call(
+                    handler, report, in_threads, threading.get_ident(), upload=upload, finishes_claim=finishes_claim
+                )
                 self._claims.stop = stop
                 self._run_call(wait_s, is_short_poll=is_short_poll)
         if is_short_poll and not report.claimed:
@@ -633,6 +637,10 @@ class Receiver:
             leases.append(_Lease(item, last_start_s, grant.sent_s + grant.lease_s, grant.lease_s))
         return leases
 
+    def _must_release(self) -> bool:
+        """Whether the call was stopped, and must give back its commands instead of starting them."""
+        return self._claims.stop.is_set() and not self._call.finishes_claim
+
     def _handle_claim(self, claim: Claim) -> None:
         self._clear_failure(claim)
         leases, report, has_started = self._secure_leases(claim), self._call.report, False
@@ -644,7 +652,7 @@ class Receiver:
             for lease in leases:
                 delivery, verdict = lease.delivery, "release"
                 with suppress(ResultsUnreadable):  # The handler has not started. The next claim checks again.
-                    if not self._claims.stop.is_set() and not lease.is_late and self._has_room():
+                    if not self._must_release() and not lease.is_late and self._has_room():
                         span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
                         with self._watcher.watch(delivery, lease.duration_s), span:
                             verdict = self._handle(lease)
@@ -658,7 +666,7 @@ class Receiver:
             report.deferred += released
             started = len(leases) - released
             has_started |= started > 0
-            is_excused = has_started or self._claims.stop.is_set()
+            is_excused = has_started or self._must_release()
             report.released += released * is_excused
             failed = ("retry", "untrusted") if is_excused else ("retry", "untrusted", "release")
             for _, each in settlements:
