@@ -56,6 +56,31 @@ async def test_a_device_is_failing_although_its_failed_commands_expire(watched: 
     assert await watched.firing() == set()
 
 
+@pytest.mark.parametrize("end", ["attempt = 0", "state = 'delivered'", "settled_at = now() - interval '11 minutes'"])
+async def test_a_device_is_failing_if_it_crashes_until_its_commands_expire(watched: Watched, access: Access, end: str):
+    watched.watch("device_failing")
+    destination = new_destination(access, "sensor", mode="pull")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor")], "test")
+    destination.end(1, "expired", None, attempts=1)
+    await watched.evaluate("SELECT", WAIT)
+    assert await watched.firing() == {"device_failing device/sensor"}
+    await watched.evaluate(f"UPDATE settlements SET {end}", WAIT)  # noqa: S608 - the test's own values
+    assert await watched.firing() == set()
+
+
+async def test_a_new_key_ends_the_alert_for_a_retiring_key_before_its_first_use(watched: Watched, access: Access):
+    watched.watch("key_expiring")
+    device = enrol(access, "quiet")
+    retiring = """
+        UPDATE keys SET state = 'retiring', accept_until = now() + interval '1 day' WHERE device = 'quiet';
+        INSERT INTO key_uses SELECT tenant, keyid, 1, clock_timestamp(), clock_timestamp() FROM keys"""
+    await watched.evaluate(retiring, WAIT)
+    assert await watched.firing() == {"key_expiring device/quiet"}
+    add_key(access, device, ed25519.generate())
+    await watched.evaluate("SELECT", WAIT)
+    assert await watched.firing() == set()
+
+
 async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(watched: Watched, access: Access):
     watched.watch(*AlertKind)
     webhook = new_destination(access, "on-call")

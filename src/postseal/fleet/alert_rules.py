@@ -37,7 +37,7 @@ WHERE tenant = %(tenant)s AND accept_until BETWEEN now() AND now() + interval '3
   AND (
       SELECT NOT bool_or(o.state = 'active')
              OR max(u.last_at) FILTER (WHERE o.keyid = k.keyid)
-                > greatest(k.changed_at, max(u.last_at) FILTER (WHERE o.state = 'active'))
+                > greatest(k.changed_at, max(greatest(u.last_at, o.changed_at)) FILTER (WHERE o.state = 'active'))
       FROM keys o, LATERAL (SELECT max(last_at) FROM key_uses WHERE tenant = o.tenant AND keyid = o.keyid) u (last_at)
       WHERE o.tenant = k.tenant AND o.device = k.device
   )
@@ -49,7 +49,8 @@ OUTBOX_STALLED: LiteralString = f"""{health.SEEN}
 AND waiting > 0 AND greatest(oldest_waiting_at, last_event_at) < reported_at - interval '15 minutes'
 """
 # Failing commands can expire and leave the queue empty, so a recent failure counts too. It counts for less than the
-# alert's delay, so that a single failure raises no alert.
+# alert's delay, so that a single failure raises no alert. A handler that crashes reports no failure, and shows only as
+# a command that expired after a claim.
 COMMAND_FAILS: LiteralString = """
 SELECT destination, project FROM destinations d
 WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
@@ -58,6 +59,9 @@ WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS N
       OR (SELECT failing_since IS NOT NULL AND last_code = 'deferred'
                  AND last_failure_at BETWEEN now() - interval '10 minutes' AND clock_timestamp()
           FROM destination_health h WHERE h.tenant = d.tenant AND h.stream = d.stream)
+      OR (SELECT state = 'expired' AND attempt > 0
+                 AND settled_at BETWEEN now() - interval '10 minutes' AND clock_timestamp()
+          FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream ORDER BY sequence DESC LIMIT 1)
   )
 """
 # Commands expire and devices go offline, so a command's age does not show a stall. Finding a stall takes two steps:
@@ -131,7 +135,7 @@ SELECT d.project, 'destination/' || d.destination,
            WHEN d.disabled_reason = 'gone' THEN 'run `postseal destination enable`'
            WHEN d.highest > h.settled THEN 'run `postseal delivery send-now`'
            WHEN {FAILING} THEN 'run `postseal dead-letter redrive` or `postseal dead-letter dismiss`'
-           ELSE 'send new deliveries for the expired ones' END)
+           ELSE 'resend only the expired deliveries that the receiver lacks' END)
 {PUSH_DESTINATIONS}
   AND {IN_USE} AND {UNHEALTHY}
 """
@@ -265,7 +269,12 @@ RULES: Final = (
     ),
     Rule(
         AlertKind.DEVICE_CLONED,
-        [_about_devices(f"was cloned, or restored from a backup: {ASK_DEVICE}", health.CLONED)],
+        [
+            _about_devices(
+                f"was cloned, or restored from a backup: {ASK_DEVICE}. If the status is clean, find the other copy",
+                health.CLONED,
+            )
+        ],
     ),
     Rule(
         AlertKind.DEVICE_BLOCKED,
@@ -282,7 +291,10 @@ RULES: Final = (
     Rule(
         AlertKind.DEVICE_FAILING,
         [
-            _about_devices("fails a command: find it with `postseal command list`, and read the log", COMMAND_FAILS),
+            _about_devices(
+                "fails a command: see `postseal delivery list --state pending` or `expired`, and read the log",
+                COMMAND_FAILS,
+            ),
             _about_devices("holds rejected events: `postseal rejected-event list` gives the reasons", HOLDS_REJECTED),
         ],
         delay_s=900,
