@@ -149,7 +149,7 @@ def test_events_count_once_despite_a_kill_and_two_copies(deployment: Deployment,
 def test_the_readme_sends_reads_and_cancels(deployment: Deployment):
     send, read, obey, cancel = fenced("python", (tables.ROOT / "README.md").read_text())
     assert len([line for line in (obey + cancel).splitlines() if line]) <= 10
-    names = f"url = {deployment.url!r}; from os import environ as e; consumer, sender = e['CONSUMER'], e['SENDER']\n"
+    names = f"url = {deployment.url!r}; from os import environ as e; reader, sender = e['CONSUMER'], e['SENDER']\n"
     printed = [re.findall(r"print\(.*\s+# (.*)", code)[0] for code in (read, cancel)]
 
     deployment.run("-c", send)

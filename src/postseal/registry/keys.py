@@ -574,7 +574,7 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
         if absent:
             operator.warnings.add(
                 f"devices not seen since this key was replaced: {absent}. Without the key, they may receive no commands"
-                " until you enrol them again: see `postseal device list --status silent`"
+                " until you enrol them again: see `postseal device list`, which can be a minute old"
             )
     return check
 
