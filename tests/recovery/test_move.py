@@ -8,17 +8,16 @@ import struct
 import subprocess
 import sys
 from collections.abc import Generator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
-from unittest.mock import Mock
 from uuid import uuid4
 
 import psycopg
 import pytest
-from moving import Cells, Crash, delete, execute, rows_of, run_command
+from moving import Cells, delete, execute, rows_of, run_command
 from msgspec import structs
 from structlog.testing import capture_logs
 
@@ -817,14 +816,10 @@ def test_a_backup_keeps_the_number_of_its_cell(access: Access, target: Access, a
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
 async def test_a_copy_whose_activation_was_undone_is_activated_only_on_request(
-    cells: Cells, monkeypatch: pytest.MonkeyPatch, *, is_interrupted: bool
+    cells: Cells, *, is_interrupted: bool
 ) -> None:
     """Regression: the tenant had moved on to a third cell, and an abort made it active in two cells."""
-    await cells.stop_at("switched")
-    with monkeypatch.context() as patched, suppress(Crash):
-        if is_interrupted:
-            patched.setattr(move, "_delete_rows", Mock(side_effect=Crash))
-        await cells.move()
+    await (cells.stop_at("activated") if is_interrupted else cells.move())
     with as_owner(cells.source) as owner:
         [(move_id,)] = owner.execute("SELECT move FROM fences")
     execute(cells.target, "INSERT INTO fences (tenant, state, move, peer) VALUES ('acme', 'arriving', %s, 0)", move_id)

@@ -135,10 +135,11 @@ class Move:
             if is_arriving:
                 await target.query(DELETE_FENCE)
             await _audit(target, self.account, Fence("active", move, source.number))
+        # This record later exposes a target that has lost its activation. A crash between the two commits omits it.
+        async with source.transaction():
+            await _audit(source, self.account, Fence("handed_over", move, target.number))
         self.on_step("activated")
         await wait_for_standbys(target, self.on_warning)
-        async with source.transaction():  # The deletion can take long, and an interruption must not undo this record.
-            await _audit(source, self.account, Fence("handed_over", move, target.number))
         async with source.transaction():
             await _delete_rows(source, keep=KEPT_TABLES)
         self.on_step("deleted")
