@@ -60,8 +60,9 @@ async def test_a_device_is_failing_although_its_failed_commands_expire(watched: 
 async def test_a_device_is_failing_if_it_crashes_until_its_commands_expire(watched: Watched, access: Access, end: str):
     watched.watch("device_failing")
     destination = new_destination(access, "sensor", mode="pull")
-    await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor")], "test")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor") for _ in range(2)], "test")
     destination.end(1, "expired", None, attempts=1)
+    destination.end(2, "expired", None, attempts=0)
     await watched.evaluate("SELECT", WAIT)
     assert await watched.firing() == {"device_failing device/sensor"}
     await watched.evaluate(f"UPDATE settlements SET {end}", WAIT)  # noqa: S608 - the test's own values

@@ -50,7 +50,7 @@ AND waiting > 0 AND greatest(oldest_waiting_at, last_event_at) < reported_at - i
 """
 # Failing commands can expire and leave the queue empty, so a recent failure counts too. It counts for less than the
 # alert's delay, so that a single failure raises no alert. A handler that crashes reports no failure, and shows only as
-# a command that expired after a claim.
+# a command that expired after a claim. The commands behind it may have expired without one.
 COMMAND_FAILS: LiteralString = """
 SELECT destination, project FROM destinations d
 WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
@@ -61,7 +61,9 @@ WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS N
           FROM destination_health h WHERE h.tenant = d.tenant AND h.stream = d.stream)
       OR (SELECT state = 'expired' AND attempt > 0
                  AND settled_at BETWEEN now() - interval '10 minutes' AND clock_timestamp()
-          FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream ORDER BY sequence DESC LIMIT 1)
+          FROM (SELECT * FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream
+                ORDER BY sequence DESC LIMIT 20) AS latest
+          WHERE attempt > 0 OR settled_at < now() - interval '10 minutes' ORDER BY sequence DESC LIMIT 1)
   )
 """
 # Commands expire and devices go offline, so a command's age does not show a stall. Finding a stall takes two steps:
@@ -292,7 +294,8 @@ RULES: Final = (
         AlertKind.DEVICE_FAILING,
         [
             _about_devices(
-                "fails a command: see `postseal delivery list --state pending` or `expired`, and read the log",
+                "fails a command, or runs it for longer than `lease_s`: find it with `postseal delivery list --state` "
+                "(pending, delivering or expired), and read the log",
                 COMMAND_FAILS,
             ),
             _about_devices("holds rejected events: `postseal rejected-event list` gives the reasons", HOLDS_REJECTED),
