@@ -52,7 +52,7 @@ def fill(home: Path, events: list[Event]) -> int:
 
 def overfill(home: Path, events: list[Event]) -> int:
     """Leave no room for a copy of the outbox, as if another program had taken that room later."""
-    with patch("postseal.device.store.Store._measure_copy", return_value=0):
+    with patch("postseal.device.space.DiskSpace.measure_copy", return_value=0):
         return fill(home, events)
 
 

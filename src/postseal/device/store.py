@@ -692,9 +692,8 @@ class Store:
                     raise Unrepairable(problem, f"{DISK_ADVICE[errno.EROFS]} {advice}") from None
                 with self._write_lock(), self._lock, translate_disk_errors(self._file), translate_errors(self._file):
                     try:
-                        if (
-                            file_inode(self._file) == damaged.inode
-                        ):  # Otherwise another thread or process has repaired it.
+                        # Another thread or process may have repaired the file.
+                        if file_inode(self._file) == damaged.inode:
                             self._repair()
                     finally:
                         self._disconnect()
