@@ -25,7 +25,8 @@ def test_enrolling_as_another_device_names_the_old_one_and_keeps_its_keys(device
     assert "are in files" in device("init", "--code", "c", "--keyring").why
     code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
     ran = device("init", tenant, "d2", "--code", code)
-    assert ran.err == f"postseal: this home was d1 of {tenant}\n"
+    assert ran.err.startswith(f"postseal: this home was d1 of {tenant}\n")
+    assert "retire it" in ran.err
     assert ran.out.startswith(f"d2 of {tenant}, at ")
 
 
@@ -33,7 +34,7 @@ def test_a_rename_names_the_events_that_it_moves(device: Machine, operator: Cli,
     device("send", "heartbeat", HEARTBEAT)
     code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
     ran = device("init", tenant, "d2", "--code", code, "--skip-sync")
-    assert ran.err == f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n"
+    assert ran.err.startswith(f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n")
 
 
 def test_a_terminal_is_asked_before_the_home_becomes_another_device(

@@ -300,6 +300,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     if is_renamed:
         has_pending = any(stream.pending for stream in Device.inspect(home.root).streams)
         say(f"this home was {was}" + (": pending events are sent under the new name" if has_pending else ""))
+        say("if no other machine uses the old name, ask an operator to retire it, which releases events behind a gap")
     return is_repeat
 
 

@@ -373,6 +373,7 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
                 if stream.blocked in (Reason.STREAM_RETIRED, Reason.KEY_REVOKED, Reason.KEY_RETIRED):
                     settle_duplicates(http, store, outbox, stream.project)
         except Unreachable as error:
+            advice = f"Run the command again. {advice}"
             raise Unreachable(f"{problem}: {error.problem}", error.retry_after_s, advice, code=error.code) from None
         except NotEnrolled as error:
             raise NotEnrolled(
