@@ -206,7 +206,7 @@ def _check_subschema(schema: Any, path: _Pointer) -> None:
     if not set(schema.get("required", [])) <= set(schema.get("properties", {})):
         raise SchemaError((*path, "required"), "names a member that properties does not define")
     if not _PORTABLE_PATTERN.match(schema.get("pattern", "")):
-        advice = r"use only printable ASCII, \d, \w, \s, character classes, plain groups and greedy quantifiers"
+        advice = r"use printable ASCII, without lookaround, lazy quantifiers, \n, \t, \b, \x or needless escapes"
         raise SchemaError((*path, "pattern"), f"the pattern's syntax differs between regex dialects: {advice}")
     if "type" in schema and any(type(value) is not _SCALARS[schema["type"]] for value in _list_allowed(schema)):
         raise SchemaError((*path, form), f"every value must have type {schema['type']}")

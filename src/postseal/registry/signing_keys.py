@@ -285,8 +285,8 @@ async def rotate_signing_key(operator: Operator, request: SigningRotation) -> Ro
         with _new_key_file(operator) as (key, _):
             next_keyid = await operator.transact(add, key, KeyState.NEXT)
         operator.warnings.add(
-            "the tenant had no next key, so copy the new active key's file to every machine now. Devices do not know "
-            "this key yet. A device that does not sync before you revoke the old key must enrol again"
+            "the tenant had no next key, so the active key is new. Copy its file to every machine now. Devices do not "
+            "know this key yet. A device that does not sync before you revoke the old key must enrol again"
         )
     if not exists(file := path_of(folder, tenant, next_keyid)):
         raise AdminError(
