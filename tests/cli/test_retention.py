@@ -146,6 +146,13 @@ def test_dry_run_names_an_unfinished_move(on_database: Cli, access: Access, devi
     assert "skips acme: repeat the unfinished `postseal tenant move`" in ran.err
 
 
+def test_both_commands_explain_the_grace_period(on_database: Cli, access: Access) -> None:
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO timelines (timeline, server) VALUES (2, 'the old primary')")
+    assert "may have lost a legal hold" in on_database("sweep", "--dry-run").err
+    assert "may have lost a legal hold" in on_database("sweep", "--once").why
+
+
 def test_once_ends_when_nothing_is_left(on_database: Cli, access: Access, device: Device) -> None:
     """The output counts deleted payloads and payloads of finished deliveries whose expiry was set."""
     add_expired(access, device, 1200)

@@ -8,16 +8,19 @@ import sys
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import LiteralString
 from unittest.mock import AsyncMock, patch
 
 import pytest
+from structlog.testing import capture_logs
 
 from fleet import ACCOUNT, Device, as_owner, enrol, local_operator, stored
 from postseal.database.access import Access
 from postseal.database.pool import Connection
 from postseal.delivery import sweep as sql
+from postseal.delivery.failover import BEGIN_TIMELINE
 from postseal.delivery.sweep import Counts, Swept, composed_sweep, running_sweep
-from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable
+from postseal.errors import AdminError, Outcome, Reason, Receipt, Refusal, Unavailable
 from postseal.feed.streams import ClosedRange, ExpiredEnvelope, RetainedEnvelope, read_page
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
@@ -149,6 +152,36 @@ async def test_a_legal_hold_keeps_expired_payloads_readable(service: Service, de
     assert isinstance((await read(service, device))[0], ExpiredEnvelope)
     assert (await sweep(access)).swept == 1
     assert payloads(access) == 0
+
+
+@pytest.mark.parametrize(
+    ("change", "is_suspended"),
+    [
+        ("UPDATE timelines SET began_at = now() - interval '23 hours'", True),
+        ("UPDATE timelines SET server = 'the old primary'", True),
+        ("UPDATE tenants SET went_back_at = now()", True),
+        ("UPDATE timelines SET began_at = now() - interval '25 hours'", False),
+        ("UPDATE timelines SET began_at = now() + interval '1 year'", False),
+    ],
+    ids=["recent", "not recorded yet", "in an earlier cell", "old", "clock was ahead"],
+)
+async def test_deletion_waits_after_a_failover(
+    device: Device, access: Access, change: LiteralString, *, is_suspended: bool
+):
+    """Regression: a failover lost a legal hold, and the held payloads were deleted within seconds."""
+    add_expired(access, device, 3)
+    with as_owner(access) as owner:
+        owner.execute(BEGIN_TIMELINE, {"after": None})
+        owner.execute("UPDATE timelines SET began_at = now() - interval '1 year'")
+        owner.execute(change)
+    if is_suspended:
+        with capture_logs() as lines:
+            async with running_sweep(QUICK, access):
+                await until_async(lambda: any(line["event"] == "sweep_suspended" for line in lines))
+        with pytest.raises(AdminError, match="sweep_grace_hours"):
+            await sweep(access)
+    async with composed_sweep(Settings(sweep_grace_hours=0) if is_suspended else QUICK, access) as sweeper:
+        assert (await sweeper.once()).swept == 3
 
 
 async def test_placing_a_hold_waits_for_the_current_batch(service: Service, device: Device, access: Access) -> None:

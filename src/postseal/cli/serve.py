@@ -32,7 +32,7 @@ from postseal.cli.output import (
 from postseal.cli.program import parse_text
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS, home_of
-from postseal.database.pool import Part
+from postseal.database.pool import Database, Part
 from postseal.errors import StartupError
 from postseal.process import (
     allow_open_files,
@@ -175,15 +175,22 @@ def sweep(
     dry_run: Annotated[bool, Option("--dry-run", help="Count expired payloads without deleting them.")] = False,
 ) -> None:
     """Delete expired payloads until stopped."""
-    from postseal.delivery.sweep import Counts, composed_sweep, running_sweep, survey
+    from postseal.delivery.sweep import Counts, composed_sweep, explain_suspension, running_sweep, survey
 
     if once and dry_run:
         raise BadParameter("Use --once or --dry-run, not both.")
+    settings = session.settings
+
+    async def preview(database: Database) -> list["Expired"]:
+        explain = partial(explain_suspension, grace_hours=settings.sweep_grace_hours)
+        if suspension := await database.transact(explain, tenant=None):
+            say(suspension)
+        return await survey(database)
+
     if dry_run:
         with database_errors(TRY_AGAIN):
-            _print_expired(session, session.run(Part.SWEEP, survey))
+            _print_expired(session, session.run(Part.SWEEP, preview))
         return
-    settings = session.settings
     logs.configure(settings.log_level)
 
     async def run_once(access: Access) -> Counts:

@@ -123,7 +123,10 @@ WHERE went_back_at <= now() AND tenant NOT IN (SELECT tenant FROM fences)
 
 
 async def find_rollback(connection: Connection) -> datetime | None:
-    """Return when the cell or an active tenant last lost commits, or now if that is not recorded. Writes nothing."""
+    """Return when the cell or an active tenant last lost commits, or None. Writes nothing.
+
+    If the server has changed and no process has recorded that yet, the result is the current time.
+    """
     [[now, is_standby]] = await (await connection.execute("SELECT now(), pg_is_in_recovery()")).fetchall()
     if not is_standby:  # READ_TIMELINE fails on a standby.
         [[timeline, *_, is_same_server]] = await (await connection.execute(READ_TIMELINE)).fetchall()

@@ -7,6 +7,9 @@ deletes payloads and trims feeds. Any number of sweeps can run, and a sweep can 
 A batch locks its tenants' rows and skips tenants that are locked. Legal holds and redrives take a share lock on the
 same row, so they never overlap with a batch of their tenant. An advisory lock would not do, because any database login
 could take it. A settlement is locked before its payload.
+
+A failover or a restore can lose a legal hold. Deletion then waits for a grace period, so that operators can place the
+hold again.
 """
 
 import asyncio
@@ -14,7 +17,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Final, LiteralString, TypeVar
 
@@ -25,7 +28,9 @@ from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection, execute_indexed
-from postseal.logs import cause_of
+from postseal.delivery.failover import find_rollback
+from postseal.errors import AdminError, Reason
+from postseal.logs import Throttle, cause_of
 from postseal.registry.feed import FeedKey, trim
 from postseal.registry.operation import Document, Operator, Request, Result, operation
 from postseal.settings import Settings
@@ -154,6 +159,20 @@ async def delete_expired(connection: Connection, *, after: str, most: int = MAX_
     return Swept(deleted, through, has_skipped=len(locked) < candidates)
 
 
+async def explain_suspension(connection: Connection, grace_hours: int) -> str | None:
+    """Say why no payload may be deleted yet, or return None outside the grace period."""
+    if not grace_hours or (went_back := await find_rollback(connection)) is None:
+        return None
+    [[now]] = await (await connection.execute("SELECT now()")).fetchall()
+    grace = timedelta(hours=grace_hours)
+    if abs(now - went_back) >= grace:  # A time from a clock that was far ahead must not stop deletion for good.
+        return None
+    return (
+        f"No payload is deleted until {went_back + grace:%Y-%m-%d %H:%M:%SZ}, because a failover or a restore may have "
+        "lost a legal hold. Check `postseal hold list`. To delete sooner, set sweep_grace_hours to 0."
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class Expired:
     """A tenant's expired payloads, counted up to MAX_COUNTED."""
@@ -221,11 +240,13 @@ class Counts:
 class Sweeper:
     """Sets expiries and deletes payloads, in rounds over all tenants."""
 
-    def __init__(self, admin: Database, sweep: Database, *, default_retention_s: int, pause_s: float) -> None:
+    def __init__(self, admin: Database, sweep: Database, settings: Settings) -> None:
         self._admin = admin
         self._sweep = sweep
-        self._default_retention_s = default_retention_s
-        self._pause_s = pause_s
+        self._default_retention_s = settings.payload_retention_s
+        self._pause_s = settings.sweep_pause_s
+        self._grace_hours = settings.sweep_grace_hours
+        self._suspension: str | None = None
         self._after = ""
         self._after_feed: FeedKey | None = None
         self._has_changed = self._has_skipped = False  # in the current round
@@ -238,11 +259,18 @@ class Sweeper:
     async def run(self, stop: asyncio.Event) -> None:
         """Sweep until `stop` is set. Failures are logged and retried."""
         self._stop = stop
+        throttle = Throttle(every_s=3_600)
         while not stop.is_set():
-            await wait_until_set(stop, self._pause_s if await self._step() else IDLE_S)
+            has_more = await self._step()
+            if self._suspension and throttle.admit():
+                _log.warning("sweep_suspended", advice=self._suspension)
+            await wait_until_set(stop, self._pause_s if has_more else IDLE_S)
 
     async def once(self, on_step: Callable[[int], None] = lambda _deleted: None) -> Counts:
-        """Sweep until nothing is left, passing each step's number of deletions to `on_step`. Raises Unavailable."""
+        """Sweep until nothing is left, passing each step's number of deletions to `on_step`.
+
+        Raises Unavailable, and AdminError `conflict` during the grace period.
+        """
         while True:
             before = self.counts.swept
             has_more = await self._step()
@@ -255,6 +283,8 @@ class Sweeper:
             await asyncio.sleep(self._pause_s)
         if self._failure:
             raise self._failure
+        if self._suspension:
+            raise AdminError(Reason.CONFLICT, self._suspension)
         return self.counts
 
     async def _step(self) -> bool:
@@ -264,7 +294,7 @@ class Sweeper:
         expiries = await self._attempt(
             "expire", self._admin, set_expiries, default_retention_s=self._default_retention_s
         )
-        swept = await self._attempt("delete", self._sweep, delete_expired, after=self._after)
+        swept = await self._attempt("delete", self._sweep, self._delete_expired)
         trimmed = await self._trim()
 
         self.counts.expiries_set += expiries or 0
@@ -276,6 +306,11 @@ class Sweeper:
         self._has_skipped |= swept.has_skipped
         self._after = swept.through
         return bool(self._after) or self._has_changed
+
+    async def _delete_expired(self, connection: Connection, *, most: int) -> Swept:
+        # The check shares the deletion's transaction, so a failover cannot come between them.
+        self._suspension = await explain_suspension(connection, self._grace_hours)
+        return Swept(0, "") if self._suspension else await delete_expired(connection, after=self._after, most=most)
 
     async def _trim(self) -> int:
         """Trim the next feeds, and return the number of removed ranges."""
@@ -322,7 +357,7 @@ async def composed_sweep(settings: Settings, access: Access) -> AsyncGenerator[S
     """Open a sweeper's connections without starting it."""
     pool = partial(Database, prepare=settings.prepared_statements, size=SWEEP_CONNECTIONS // 2)
     async with pool(access.of(Part.ADMIN)) as admin, pool(access.of(Part.SWEEP)) as sweep:
-        yield Sweeper(admin, sweep, default_retention_s=settings.payload_retention_s, pause_s=settings.sweep_pause_s)
+        yield Sweeper(admin, sweep, settings)
 
 
 @asynccontextmanager
@@ -366,6 +401,7 @@ def _view(result: Document) -> str:
     "POST",
     atomic=False,
     resumable=True,
+    errors=[Reason.CONFLICT],
     command="sweep --once",
     preview=count_deletable,
     confirm="Payloads of all tenants known to have expired: {expired:,}. "

@@ -67,7 +67,7 @@ CREATE TABLE tenants (
 GRANT SELECT, INSERT (tenant), UPDATE (payload_retention, recovery_days) ON tenants TO {prefix}_admin;
 GRANT SELECT ON tenants TO {prefix}_ingest;
 GRANT SELECT (tenant) ON tenants TO {prefix}_delivery;
-GRANT SELECT (tenant), UPDATE (sweep_lock) ON tenants TO {prefix}_sweep;
+GRANT SELECT (tenant, went_back_at), UPDATE (sweep_lock) ON tenants TO {prefix}_sweep;
 
 -- Tenants that this cell must not serve. Only `postseal tenant move` and `postseal tenant delete` write here.
 CREATE TABLE fences (
@@ -562,7 +562,7 @@ CREATE TABLE timelines (
     -- Rises with each regular update of `seen_at`. A process that sees it fall knows that the database was restored.
     ticks    bigint NOT NULL DEFAULT 0
 );
-GRANT SELECT ON timelines TO {prefix}_admin;
+GRANT SELECT ON timelines TO {prefix}_admin, {prefix}_sweep;
 GRANT SELECT, INSERT (timeline, server, seen_at), UPDATE (seen_at, ticks) ON timelines TO {prefix}_delivery;
 
 -- A destination is an outbound stream. A deleted destination keeps its row, so a new one with the same name continues
