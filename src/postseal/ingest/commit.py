@@ -451,8 +451,9 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
         key=group.keys.get((key.tenant, entry.keyid), KeyState.REMOVED),
         window=window,
     )
-    if entry.refusal and result is not Outcome.DUPLICATE:
-        return decide_entry(group, entry.refusal, window)
+    # A custom kind's schema can change, but an envelope that is already stored stays a duplicate.
+    if entry.kind_refusal and result is not Outcome.DUPLICATE:
+        return decide_entry(group, entry.kind_refusal, window)
     if isinstance(result, Reason):
         group.audits.append((entry, "refused", result))
         refusal = Refusal(result, entry.correlation_id, event_identity=identity)

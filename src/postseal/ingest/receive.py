@@ -204,7 +204,7 @@ class Inbox:
     ) -> Entry:
         """Check the route, key, signature and payload. The caller pays for the CPU time of a large payload."""
         run: Callable[..., Any] = partial(self._run_charged, caller) if is_large else operator.call
-        project = refusal = None
+        project = kind_refusal = None
         try:
             parsed: ParsedPayload = run(parse_payload, envelope.payload)
             route = parsed.route()
@@ -220,7 +220,7 @@ class Inbox:
                 try:
                     self._run_charged(caller, validate_event, parsed, kinds)  # A schema can be slow on little data.
                 except Refused as refused:  # An earlier schema may have accepted this envelope.
-                    refusal = _refuse_envelope(caller, project, envelope, refused)
+                    kind_refusal = _refuse_envelope(caller, project, envelope, refused)
             elif isinstance(data := run(validate_event, parsed).data, CommandResult):
                 await self._require_own_command(caller, project, data, names.idempotency_key)
         except Refused as refused:
@@ -237,7 +237,7 @@ class Inbox:
             payload=envelope.payload,
             signature=envelope.signature,
             correlation_id=new_correlation_id(),
-            refusal=refusal,
+            kind_refusal=kind_refusal,
         )
 
     async def _commit_batch(self, entries: list[Entry]) -> list[Verdict]:

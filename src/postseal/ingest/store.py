@@ -34,7 +34,7 @@ ENVELOPE = "envelope"  # the audit action
 
 
 class Arrival(Struct, frozen=True, gc=False):
-    """An envelope that passed checks 1 to 4, unless it has a `refusal`."""
+    """An envelope that passed checks 1 to 4, unless it has a `kind_refusal`."""
 
     caller: VerifiedIdentity
     project: str
@@ -47,7 +47,7 @@ class Arrival(Struct, frozen=True, gc=False):
     payload: bytes
     signature: bytes
     correlation_id: bytes
-    refusal: "AuditOnly | None" = None  # from a custom kind's current schema, which does not apply to a duplicate
+    kind_refusal: "AuditOnly | None" = None  # set if the custom kind is unknown, or its schema refuses the data
     traceparent: str | None = None
     undecodable: ClassVar[bool] = False
     occurrences: ClassVar[int] = 1
