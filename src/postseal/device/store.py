@@ -538,9 +538,8 @@ class Store:
 
         A repair that does not fit stops the device, and cannot be undone while other processes have the files open.
         """
-        if (copy_bytes := file_size(self._file) + file_size(self._wal)) <= self.space.spare_bytes(
-            RESERVE_BYTES, copy_bytes
-        ):
+        copy_bytes = file_size(self._file) + file_size(self._wal)
+        if copy_bytes <= self.space.spare_bytes(RESERVE_BYTES, copy_bytes):
             return False
         until_s = time.monotonic() + repair.READ_RETRY_S
         while not check_files(self._file, is_intact):
