@@ -737,7 +737,7 @@ def test_a_command_that_expires_while_the_signing_keys_are_fetched_does_not_star
         return forward(plane.url, request)
 
     device.receive(print)
-    device._workers.receiver._keys._is_replaced = True
+    device._store.write("UPDATE device SET trusted = '{}'")  # The command's key is then unknown.
     monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
     plane.deliver("sensor", expires_in_s=25)
     with listening(between(plane.url, delay)) as port:

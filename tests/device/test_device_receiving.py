@@ -5,6 +5,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
@@ -35,6 +36,7 @@ from postseal.registry.operation import Request
 from postseal.registry.signing_keys import write_key
 from postseal.settings import Settings
 from postseal.wire import ed25519
+from postseal.wire.keyset import KeysetUntrusted
 
 SETTLE = "/v1/deliveries/settle"
 
@@ -372,13 +374,26 @@ def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     assert "receiving works again" not in caplog.messages
     [condition] = device.status().conditions
     assert (condition.code, "Ask an operator for a code" in condition.advice) == ("signing_keys_replaced", True)
+    plane.make_due()
+    assert device.receive(lambda _event: None).claimed == 0
     assert plane.query("SELECT code FROM attempts WHERE tenant = %s") == [("untrusted",)]
     plane.enrol(home, "sensor", adds_key=True)
-    plane.make_due()
     assert device.receive(lambda _event: None).handled == 1
     assert device.status().conditions == []
     device.sync()
     assert waiting.event_id in {event["eventId"] for event in plane.retained("sensor").values()}
+
+
+def test_a_command_keeps_its_attempts_until_the_key_set_is_trusted_again(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: commands became dead letters while the servers lacked the files of earlier keys."""
+    monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
+    plane.deliver("sensor")
+    with patch.object(trust, "fetch_keyset", side_effect=KeysetUntrusted):
+        assert device.receive(print).claimed == 0
+    assert plane.query("SELECT blocked FROM presence WHERE tenant = %s") == [("signing_keys_replaced",)]
+    assert (device.receive(print).handled, device.status().conditions) == (1, [])
 
 
 @pytest.mark.parametrize("receives", [True, False])

@@ -432,6 +432,8 @@ class Receiver:
         skipped.update(orphaned, call.threads, call.postponed, self._left_to_application, self._find_waiting_projects())
         skipped.update(self._claims.downloads.copy(), self._settlements.find_late_projects())
         skipped.update(full, self._find_conflicts())
+        if self._keys.are_replaced:  # Every command would fail verification and lose an attempt.
+            skipped.update(self._list_projects())
         projects, streams = {"skip": sorted(skipped)}, self._outbox.streams()
         if len(skipped) > MAX_NAMED_PROJECTS:
             others = [stream.project for stream in streams if stream.project not in skipped]

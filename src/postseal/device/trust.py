@@ -62,7 +62,7 @@ class TrustedKeys:
         self._store, self._http, self._conditions = store, http, conditions
         self._keyset: keyset.Keyset | None = None  # The latest key set. A full disk may have refused it.
         self._fetched_s = -math.inf
-        self._is_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
+        self.are_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._device_keyid: str | None = None
 
     def resume(self, identity: Identity) -> None:
@@ -71,8 +71,8 @@ class TrustedKeys:
             self._device_keyid, self._keyset, self._fetched_s = identity.keyid, None, -math.inf
 
     def refresh(self) -> None:
-        """Fetch the key set if it is older than KEYSET_MAX_AGE_S. Raises Unreachable."""
-        self._refresh(KEYSET_MAX_AGE_S)
+        """Fetch the key set if it is old, or if commands wait for one that the device trusts. Raises Unreachable."""
+        self._refresh(KEYSET_RETRY_S if self.are_replaced else KEYSET_MAX_AGE_S)
 
     def follow(self, version: int) -> None:
         """Fetch the key set if the service has announced a newer version. Raises Unreachable.
@@ -81,15 +81,15 @@ class TrustedKeys:
         """
         self.resume(read_identity(self._store))
         if version > (identity := self._read_identity()).keyset_version:
-            self._refresh(KEYSET_MAX_AGE_S if self._is_replaced else KEYSET_RETRY_S, is_optional=not identity.trusted)
+            self._refresh(KEYSET_MAX_AGE_S if self.are_replaced else KEYSET_RETRY_S, is_optional=not identity.trusted)
 
     def verify(self, delivery: Delivery, *, may_refresh: bool = True) -> Command:
         """Return the command if a trusted key has signed it for this device. Raises Refused and Unreachable."""
         envelope = unwrap(bytes(delivery.envelope))
-        if may_refresh and (self._is_replaced or envelope.keyid not in self._read_identity().trusted):
+        if may_refresh and (self.are_replaced or envelope.keyid not in self._read_identity().trusted):
             self._refresh(KEYSET_RETRY_S)
         own = self._read_identity()
-        if self._is_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
+        if self.are_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
             raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
         if not ed25519.verify(public_key, envelope.signed_bytes, envelope.signature):
             raise Refused(Reason.SIGNATURE_INVALID, "the signature is not valid")
@@ -153,7 +153,7 @@ class TrustedKeys:
             advice = advise_on_request(error, "GET /v1/keys and GET /v1/keyset")
             raise RequestLost(problem, advice=advice, code=error.code) from None
         except keyset.KeysetUntrusted:
-            self._is_replaced = True
+            self.are_replaced = True
             problem = "this device trusts none of the service's current signing keys, so it receives nothing"
             advice = (
                 "If servers lack the files of earlier keys, an operator can put them back, unless the keys are revoked"
@@ -176,5 +176,5 @@ class TrustedKeys:
                     update, msgspec.json.encode(latest.trusted()).decode(), latest.version, identity.keyid
                 )
             self._conditions.clear("signing keys")
-            self._keyset, self._is_replaced = latest, False
+            self._keyset, self.are_replaced = latest, False
         self._fetched_s = uptime_s()
