@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from plane import PROJECT, Opened, Plane, beat, send
@@ -21,6 +21,7 @@ from postseal.device.batches import post_batch
 from postseal.device.home import TENANT_VARIABLE, Home
 from postseal.device.receive import ReceiveReport
 from postseal.device.results import Result, Results
+from postseal.device.sender import settle_duplicates
 from postseal.errors import HomeUnusable, NotEnrolled, Unreachable
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from until import until
@@ -148,6 +149,12 @@ def test_a_rename_does_not_repeat_stored_events_behind_a_refused_one(
     else:
         plane.revoke_key(unacknowledged[0].keyid)
     device.outbox.block(PROJECT, "stream_retired" if is_retired else "key_revoked")
+    deferred = [Mock(outcome=None, reason="unavailable")], 0
+    with (
+        patch("postseal.device.sender.post_batch", return_value=deferred),
+        pytest.raises(Unreachable, match="deferred"),
+    ):
+        settle_duplicates(device._workers.down, device._store, device.outbox, PROJECT)
     plane.enrol(home, "renamed")
     device.sync()
     assert (plane.numbers("sensor"), plane.numbers("renamed")) == ([1, 3, 4], [2, 5])
