@@ -226,6 +226,7 @@ async def test_only_a_copy_in_a_move_is_deleted_in_spite_of_its_legal_holds(cell
     await cells.stop_at("activated")
     with pytest.raises(AdminError, match=r"legal hold.*--held-elsewhere"):
         await delete(cells.source, is_forced=True)
-    (await run_command(cells.source, "delete", *options)).check_returncode()
+    (deleted := await run_command(cells.source, "delete", *options)).check_returncode()
+    assert "Cell 1 may have the tenant's data" in deleted.stderr
     assert rows_of(cells.source).keys() == {"tenants"}
     assert execute(cells.source, "SELECT FROM platform_audit_events WHERE detail ? 'holds'") == 1

@@ -144,6 +144,8 @@ def delete_tenant(
 
     async def run(access: Access) -> list[str]:
         async with open_cell(access, tenant) as cell:
+            if (fence := await move.read_fence(cell)) and not fence.is_deletion:
+                say(f"Cell {fence.peer} may have the tenant's data, because of a move. Nothing is deleted there.")
             return await move.delete_tenant(
                 cell, session.account, reason, is_forced=force, is_held_elsewhere=held_elsewhere
             )
