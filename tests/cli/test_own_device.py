@@ -287,6 +287,8 @@ sys.exit(code)""")
     assert (ran.code, ran.out) == (1, "")
     refused, failed, summary = ran.err.splitlines()
     first, second, third = operator("command", "list", tenant, "apollo", "--json").document["items"]
+    rejected = operator("command", "list", tenant, "apollo", "--state", "rejected", "--limit", 1, "--json")
+    assert rejected.document["items"] == [second]
     assert '{"job":5}' in operator("command", "show", tenant, "apollo", first["command"]).text
     assert (second["kind"], second["text"]) == ("proposal-decision", "no job 5")
     assert re.fullmatch(rf"postseal: command {second['command']} of kind \S+ is rejected: unknown_job", refused)

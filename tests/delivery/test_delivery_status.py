@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import UTC
+from functools import partial
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -23,6 +24,7 @@ from outgoing import insert_intent
 from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection
+from postseal.delivery.commands import CommandsQuery, list_commands
 from postseal.delivery.deliveries import (
     Cancelled,
     DeliveryDetails,
@@ -138,6 +140,27 @@ def test_a_failed_pull_is_shown_with_its_remedy_and_the_warning(access: Access, 
     why = str(shown(device, delivery).why)
     assert advice not in why  # The device may have accepted this attempt.
     assert "may have run" in why
+
+
+def test_a_cancelled_push_warns_only_after_an_attempt(access: Access):
+    orders = new_recipient(access)
+    [tried] = orders.publish()
+    orders.settle(settled(orders.lease(), Verdict.RETRY, Code.SEND_TIMEOUT))
+    [untried] = orders.publish()
+    for delivery in (tried, untried):
+        assert cancelled(orders, delivery) is Cancelled.CANCELLED
+    assert "may have reached the receiver" in str(shown(orders, tried).why)
+    assert shown(orders, untried).why is None
+
+
+def test_a_list_of_commands_in_one_state_has_pages(access: Access):
+    device = new_recipient(access, mode="pull")
+    cancelled(device, device.publish(4)[1])
+    query = partial(CommandsQuery, device.project, state="pending", limit=2)
+    first = run_operation(access, list_commands, query())
+    second = run_operation(access, list_commands, query(after=first.next))
+    assert [[each.sequence for each in page.items] for page in (first, second)] == [[1, 3], [4]]
+    assert second.next is None
 
 
 def test_send_now_ends_the_hour_after_repeated_crashes(access: Access):

@@ -47,6 +47,7 @@ SEND_REASONS: Final = (
     Reason.SIGNING_UNAVAILABLE,
 )
 
+CommandState = Literal[StateName, "succeeded", "rejected", "replaced"]
 KindName = Annotated[str, Meta(min_length=1, max_length=63), doc("The command's kind.")]
 ExpiresIn = Annotated[
     Annotated[int, Meta(ge=1, le=366 * 86_400)] | None,
@@ -76,7 +77,7 @@ class Command(Result):
     device: str
     kind: str | None
     sequence: int
-    state: Literal[StateName, "succeeded", "rejected", "replaced"]
+    state: CommandState
     code: str | None
     created_at_ms: int
     expires_at_ms: int | None
@@ -328,6 +329,7 @@ class CommandsQuery(Request):
     after: Annotated[Cursor | None, doc("The `next` of the previous page, such as agent-1:17.", metavar="NEXT")] = None
     limit: PageLimit = listing.MAX_PAGE_ROWS
     broadcast: Annotated[Uuid | None, doc("Only the commands of this broadcast.")] = None
+    state: Annotated[CommandState | None, doc("Only this state.")] = None
 
     def __post_init__(self) -> None:
         if self.broadcast and self.idempotency_key:
@@ -352,14 +354,19 @@ class CommandList(Result):
 async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList:
     """List commands with their results, by device and oldest first."""
     connection, tenant, project = operator.connection, operator.tenant, query.project
-    filters = DeliveriesQuery(query.device, idempotency_key=query.idempotency_key, after=query.after, limit=query.limit)
+    limit = listing.MAX_PAGE_ROWS if query.state else query.limit  # The state is known only after reading the result.
+    filters = DeliveriesQuery(query.device, idempotency_key=query.idempotency_key, after=query.after, limit=limit)
     # A broadcast has only commands, even if a push destination has since taken a device's name.
     page = await listing.find_page(
         connection, tenant, project, filters, pull_only=not query.broadcast, broadcast=query.broadcast
     )
     commands = [item.delivery for item in page.items]
     rows = await _read(connection, tenant, project, commands)
-    return CommandList(list(map(_describe, rows)), page.next)
+    items = [each for each in map(_describe, rows) if query.state in (None, each.state)]
+    if len(items) <= query.limit:
+        return CommandList(items, page.next)
+    last = items[query.limit - 1]
+    return CommandList(items[: query.limit], f"{last.device}:{last.sequence}")
 
 
 async def cancel_as(connection: Connection, account: str, tenant: str, project: str, command: str) -> Command:

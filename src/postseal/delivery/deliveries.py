@@ -368,10 +368,8 @@ _DISABLED = {
 def _explain(delivery: DeliveryDetails) -> Why | None:
     if delivery.state == "delivering":
         return Why(Wait.BEING_DELIVERED, f"Attempt {delivery.attempt} is in flight.")
-    is_claimed = delivery.mode == "pull" and delivery.attempt > 0
     if delivery.state != "pending":
-        is_unknown = is_claimed and delivery.state in ("expired", "cancelled")
-        return Why(Wait.MAY_HAVE_RUN, f"{MAY_HAVE_RUN} See `postseal command show`.") if is_unknown else None
+        return _explain_end(delivery)
     if delivery.destination_disabled_at_ms is not None:
         cause = _DISABLED[delivery.destination_disabled_reason or "operator"]
         return Why(Wait.DESTINATION_DISABLED, f"The destination was disabled {cause}.")
@@ -385,9 +383,17 @@ def _explain(delivery: DeliveryDetails) -> Why | None:
     why = _explain_delay(delivery) or Why(Wait.WAITS_FOR_DEVICE, "Waiting for the device to pull it.")
     if _is_counted(delivery) and (advice := ADVICE.get(delivery.code or "")):
         why.sentence += f" {advice.capitalize()}."
-    if is_claimed:
+    if delivery.attempt > 0:
         why.sentence += f" {MAY_HAVE_RUN}"
     return why
+
+
+def _explain_end(delivery: DeliveryDetails) -> Why | None:
+    if delivery.attempt == 0 or delivery.state not in ("expired", "cancelled"):
+        return None
+    if delivery.mode == "pull":
+        return Why(Wait.MAY_HAVE_RUN, f"{MAY_HAVE_RUN} See `postseal command show`.")
+    return Why(Wait.MAY_HAVE_RUN, "An attempt may have reached the receiver. Check there before you send it again.")
 
 
 def _is_counted(delivery: DeliveryDetails) -> bool:
