@@ -464,6 +464,10 @@ def test_a_mistyped_data_directory_does_not_select_the_external_database(
     assert "Check --data-dir" not in why
 
 
+def test_a_backup_needs_a_local_folder(cli: Cli) -> None:
+    assert "local folder" in cli("backup", "--to", "s3://bucket/nightly").err
+
+
 def test_a_refused_archive_leaves_no_embedded_database(
     cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -1,6 +1,7 @@
 """Archived events leave the database, and never become new."""
 
 import asyncio
+import errno
 import gzip
 import json
 import os
@@ -10,10 +11,13 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from uuid import uuid4
 
 import psycopg
@@ -432,6 +436,55 @@ async def test_rows_stay_until_the_bucket_returns_every_file(history: History, s
     assert contents(history.access) == before
 
 
+async def test_a_mistyped_prefix_is_not_taken_for_the_archive(history: History, s3: S3) -> None:
+    history.url = s3.url
+    history.execute(SWEEP)
+    assert [(await history.archive()).parts for _ in range(2)] == [1, 0]
+    history.url = f"{s3.url}x"
+    with pytest.raises(StorageError, match="none of the earlier parts"):
+        await history.archive()
+    with closing(HTTPConnection(os.environ["AWS_ENDPOINT_URL"].removeprefix("http://"))) as client:
+        client.request("PUT", f"{history.url.removeprefix('s3:/')}/acme/")  # An S3 console creates a folder this way.
+        client.getresponse().close()
+    assert (await history.archive()).parts == 0
+
+
+async def test_a_refused_object_does_not_stop_other_tenants(history: History, s3: S3) -> None:
+    def deny_acme(request: Request) -> Response | None:
+        return Response("<Error><Code>AccessDenied</Code></Error>", 403) if "/acme/" in request.path else None
+
+    history.url, history.device, s3.fault = s3.url, enrol(history.access, tenant="beta"), deny_acme
+    await history.send([b"{}"])
+    history.execute(AGE + SWEEP)
+    with pytest.raises(StorageError, match=r"these tenants: acme .*AccessDenied"):
+        await history.archive()
+    s3.fault = lambda _request: None
+    assert (await history.archive()).parts == 1
+    s3.objects.delete(s3.objects.list("beta").collect()[0]["path"])
+    s3.fault = deny_acme
+    assert re.search(r"/acme/.*AccessDenied.*\n.*/beta/.*is missing", await history.file_violations())
+
+
+async def test_a_full_temporary_folder_is_no_violation(history: History, s3: S3) -> None:
+    history.url = s3.url
+    history.execute(SWEEP)
+    await history.archive()
+    full = OSError(errno.ENOSPC, "No space left on device")
+    with patch.object(Path, "write_bytes", side_effect=full), pytest.raises(StorageError, match="TMPDIR"):
+        await history.file_violations()
+
+
+async def test_verify_prints_its_findings_if_the_bucket_fails(history: History, s3: S3) -> None:
+    expired = Response("<Error><Code>ExpiredToken</Code></Error>", 400)
+    s3.fault = lambda request: expired if "acme" in request.url else None
+    history.execute("DELETE FROM identities WHERE sequence = 1")
+    command = [Path(sys.executable).with_name("postseal"), "verify", "--archive", s3.url]
+    command += ["--database-url", history.access.owner]
+    ran = await asyncio.to_thread(lambda: subprocess.run(command, capture_output=True, text=True, check=False))
+    assert (ran.returncode, "ExpiredToken" in ran.stderr) == (1, True)
+    assert str((await verify(history.access)).violations[0]) in ran.stderr
+
+
 async def test_an_object_is_never_replaced(s3: S3) -> None:
     s3.objects.put("acme/part/file", b"first")
     with pytest.raises(StorageError, match="differs"):
@@ -452,7 +505,12 @@ async def test_a_wrong_location_is_refused_without_its_secrets(s3: S3, monkeypat
     monkeypatch.setattr(archive, "MAX_RETRIES", 0)
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1/hunter2")
     await refuse(s3.url, "no usable response")
-    for name, value in (("AWS_ENDPOINT_URL", "hunter2:9000"), ("AWS_SESSION_TOKEN", "hunter2\n")):
+    for name, value in (
+        ("AWS_ENDPOINT_URL", "hunter2:9000"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:99999"),
+        ("AWS_REGION", '"eu-west-1"'),
+        ("AWS_SESSION_TOKEN", "hunter2\n"),
+    ):
         with monkeypatch.context() as patched:
             patched.setenv(name, value)
             await refuse(s3.url, f"^{name}")

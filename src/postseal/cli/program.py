@@ -87,6 +87,8 @@ def parse_text(text: str) -> str:
 
 def parse_folder(text: str) -> Path:
     """Like `parse_text`. An empty path would mean the working directory."""
+    if "://" in text:
+        raise BadParameter("Name a local folder, not a URL.")
     return Path(parse_text(text))
 
 

@@ -34,7 +34,7 @@ from postseal.database.access import Access, PasswordRefused, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, reset_role_settings, restore_grants
 from postseal.database.pool import Part
-from postseal.errors import StartupError
+from postseal.errors import StartupError, StorageError
 from postseal.process import explaining_interruption, run_until_signal
 
 if TYPE_CHECKING:
@@ -189,7 +189,12 @@ def verify_database(
     with session.access(as_owner=True) as access, _progress_bar() as progress:
         report = run_until_signal(verify(access, signatures=signatures, progress=progress))
         if storage and report.rows:  # `verify` counts no rows if it cannot use the schema.
-            run_until_signal(verify_parts(access.owner, storage, report, progress))
+            try:
+                run_until_signal(verify_parts(access.owner, storage, report, progress))
+            except StorageError:
+                for violation in report.violations:  # The report is incomplete, but these findings are valid.
+                    say(str(violation))
+                raise
     if report.archive_parts and not storage:
         say(f"{report.archive_parts} archive parts were not read. Name their location with --archive.")
     for part in report.unrecorded_parts:

@@ -11,6 +11,7 @@ and hashes, 16 bytes each) stay in the database, so that `ingest/store.py` still
 
 import asyncio
 import csv
+import errno
 import gzip
 import os
 import re
@@ -33,6 +34,7 @@ from postseal.database.access import Access
 from postseal.database.migrate import migrations
 from postseal.database.pool import connect, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery.push.addresses import MAX_PORT
 from postseal.errors import AdminError, ArchiveError, Reason, StorageError
 from postseal.ingest.store import LOOK_UP_ARCHIVED
 from postseal.private_files import exists, sync_folder
@@ -57,10 +59,15 @@ PART_ROWS = 100_000
 PAGE_FINGERPRINTS = 40
 """Larger pages save little more space, and each new fingerprint rewrites its page."""
 S3_URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]*)(?P<prefix>(?:/[\w=-][\w.=-]*)*)/?", re.ASCII)
-ENDPOINT_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/[\w./-]*)?", re.ASCII)
+ENDPOINT_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,5}))?(/[\w./-]*)?", re.ASCII)
 MAX_OBJECT_BYTES = 256 << 20  # A full part has about 20 MB.
 REQUEST_TIMEOUT = timedelta(minutes=2)
 MAX_RETRIES = 4
+OBJECT_CODES = ("AccessDenied", "InvalidObjectState", "KMS.")  # Prefixes of the S3 errors that can affect one object.
+
+
+class ObjectRefused(StorageError):
+    """The bucket refuses one object or prefix. Other tenants and parts may still work."""
 
 
 class Folder:
@@ -69,15 +76,11 @@ class Folder:
     def __init__(self, root: Path) -> None:
         if not (exists(root) and root.is_dir()):
             raise StorageError(f"There is no folder {root}. Create it, or mount its disk.")
-        self._root = root
+        self._root, self.location = root, str(root)
 
-    def require_earlier_parts(self, tenants: Collection[str]) -> None:
-        """Raise StorageError if none of the archived tenants has a folder here, as in an empty mount point."""
-        if tenants and not any(exists(self._root / tenant) for tenant in tenants):
-            raise StorageError(
-                f"{self._root} has none of the earlier parts. Mount the archive's disk, or copy the parts here. "
-                f"If they were deleted on purpose, create the folder {self._root / min(tenants)}."
-            )
+    async def has_folder(self, tenant: str) -> bool:
+        """Whether the tenant has a folder here, even an empty one."""
+        return exists(self._root / tenant)
 
     @asynccontextmanager
     async def create(self, tenant: str, part: str) -> AsyncGenerator[Path]:
@@ -117,7 +120,7 @@ class Bucket:
                 "The S3 client is missing. Run `pip install '.[s3]'` in postseal's repository."
             ) from None
         _check_environment()
-        self._url = f"s3://{bucket}{prefix}"
+        self.location = f"s3://{bucket}{prefix}"
         with self._hiding_secrets("list"):
             self._store = S3Store(
                 bucket,
@@ -132,28 +135,37 @@ class Bucket:
         with self._hiding_secrets("list"):
             await run_in_thread(lambda: next(self._store.list(chunk_size=1), None))  # pyright: ignore[reportUnknownMemberType]
 
+    async def has_folder(self, tenant: str) -> bool:
+        """Whether the tenant has an object here, even one that only stands for an empty folder."""
+        with suppress(ObjectRefused), self._hiding_secrets("list", f"{tenant}/"):
+            pages = self._store.list(f"{tenant}/", chunk_size=1)  # pyright: ignore[reportUnknownMemberType]
+            return bool(await run_in_thread(lambda: next(pages, None)))
+        return False
+
     @asynccontextmanager
     async def create(self, tenant: str, part: str) -> AsyncGenerator[Path]:
         """Yield a folder for a part's files, then upload each and read it back. Never replaces an object."""
         from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415
 
-        with TemporaryDirectory(prefix="postseal-") as folder:
+        with _temporary_folder() as folder:
             yield Path(folder)
             for file in sorted(backup.list_files(Path(folder)).values(), key=lambda file: file.name == backup.MANIFEST):
                 key, content = f"{tenant}/{part}/{file.name}", file.read_bytes()
                 # If a response was lost, the retry finds its own object. The comparison below tells if it is ours.
-                with self._hiding_secrets("write to"), suppress(AlreadyExistsError):
+                with self._hiding_secrets("write to", key), suppress(AlreadyExistsError):
                     await run_in_thread(partial(self._store.put, key, content, mode="create", use_multipart=False))
                 if await run_in_thread(partial(self._download, key)) != content:
-                    raise StorageError(f"{self._url}/{key} differs from its upload. Check the bucket, then repeat.")
+                    raise StorageError(
+                        f"{self.location}/{key} is missing or differs from its upload. Check the bucket, then repeat."
+                    )
 
     @asynccontextmanager
     async def open(self, tenant: str, part: str, files: Collection[str]) -> AsyncGenerator[Path]:
         """Yield a temporary copy of the part's `files` that exist. An ArchiveError names the URL, not the copy."""
-        url = f"{self._url}/{tenant}/{part}"
+        url = f"{self.location}/{tenant}/{part}"
         if unknown := (await self._list(f"{tenant}/{part}/")).difference(files):
             raise ArchiveError(f"{url} was edited: its manifest does not list {min(unknown)}. Remove that file.")
-        with TemporaryDirectory(prefix="postseal-") as folder:
+        with _temporary_folder() as folder:
             for name in files:
                 if (content := await run_in_thread(partial(self._download, f"{tenant}/{part}/{name}"))) is not None:
                     Path(folder, name).write_bytes(content)  # noqa: ASYNC240 - a thread could outlive the folder
@@ -168,13 +180,13 @@ class Bucket:
 
     async def _list(self, folder: str) -> set[str]:
         """Return the keys below a folder, relative to it. Omits the object that some tools create for the folder."""
-        with self._hiding_secrets("list"):
+        with self._hiding_secrets("list", folder):
             pages = self._store.list(folder)  # pyright: ignore[reportUnknownMemberType]
             return await run_in_thread(lambda: {each["path"][len(folder) :] for page in pages for each in page} - {""})
 
     def _download(self, key: str) -> bytes | None:
         """Return an object, or None if it is missing. An oversized object is cut off, so that its checksum fails."""
-        with self._hiding_secrets("read from"), suppress(FileNotFoundError):
+        with self._hiding_secrets("read from", key), suppress(FileNotFoundError):
             content = bytearray()
             for chunk in self._store.get(key):
                 content += chunk
@@ -184,21 +196,42 @@ class Bucket:
         return None
 
     @contextmanager
-    def _hiding_secrets(self, action: str) -> Generator[None]:
+    def _hiding_secrets(self, action: str, key: str = "") -> Generator[None]:
         """Keep only the code of an error. Its message quotes the endpoint and the response, which can echo a token."""
         try:
             yield
         except Exception as error:  # noqa: BLE001 - the library also raises built-in exceptions
-            if status := re.search(r"status code: (429|50[0234])", str(error)):
-                problem = f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
-            elif code := re.search(r"<Code>([A-Za-z]{1,40})</Code>", str(error)):
-                problem = f"{code[1]}. Check the bucket, its permissions, the credentials and AWS_REGION."
-            else:
-                problem = (
-                    "no usable response. Check the network, the certificate, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, "
-                    "AWS_REGION and AWS_ENDPOINT_URL. An http:// endpoint needs AWS_ALLOW_HTTP=true."
-                )
-            raise StorageError(f"Cannot {action} {self._url}: {problem}") from None
+            problem = _explain(str(error))
+            kind = ObjectRefused if problem.startswith(OBJECT_CODES) else StorageError
+            raise kind(f"Cannot {action} {self.location}/{key}: {problem}") from None
+
+
+def _explain(message: str) -> str:
+    """Return the cause and the fix for an error message of the library."""
+    if status := re.search(r"status code: (429|50[0234])", message):
+        return f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
+    if code := re.search(r"<Code>((?:KMS\.)?[A-Za-z]{1,40})</Code>", message):
+        if code[1] == "RequestTimeTooSkewed":
+            return f"{code[1]}. Correct this machine's clock."
+        return f"{code[1]}. Check the bucket, its permissions and free space, the credentials and AWS_REGION."
+    return (
+        "no usable response in time. Check the network, the certificate, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, "
+        "AWS_REGION and AWS_ENDPOINT_URL. An http:// endpoint needs AWS_ALLOW_HTTP=true."
+    )
+
+
+@contextmanager
+def _temporary_folder() -> Generator[str]:
+    """Yield a folder for the local copy of a part. Raises StorageError, so that the part does not count as broken."""
+    try:
+        with TemporaryDirectory(prefix="postseal-") as folder:
+            yield folder
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.ENOENT):  # ENOENT: no temporary folder is writable.
+            raise
+        raise StorageError(
+            f"Cannot write a temporary file: {error.strerror}. Free some space, or set TMPDIR."
+        ) from None
 
 
 def _check_environment() -> None:
@@ -206,8 +239,12 @@ def _check_environment() -> None:
     for name, value in os.environ.items():
         if name.startswith("AWS_") and not value.isprintable():
             raise StorageError(f"{name} contains a line break or another control character. Remove it.")
-        if name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3") and not ENDPOINT_URL.fullmatch(value):
-            raise StorageError(f"{name} is invalid. Write it as https://HOST:PORT, or unset it.")
+        if name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
+            url = ENDPOINT_URL.fullmatch(value)
+            if not url or int(url["port"] or 0) > MAX_PORT:
+                raise StorageError(f"{name} is invalid. Write it as https://HOST:PORT, or unset it.")
+        if name in ("AWS_REGION", "AWS_DEFAULT_REGION") and not re.fullmatch(r"[\w.:-]*", value, re.ASCII):
+            raise StorageError(f"{name} is invalid. Write a name such as eu-west-1, without quotes.")
 
 
 Storage: TypeAlias = Folder | Bucket
@@ -253,9 +290,8 @@ async def archive(
         fenced = {name for (name,) in await cell.query("SELECT tenant FROM fences")}
         [[before]] = await cell.query("SELECT now() - %(age)s", age=age)
         await clock.require_agreement(cell.connection)
-        if isinstance(storage, Folder):
-            archived = await cell.query("SELECT DISTINCT tenant FROM archive_parts")
-            storage.require_earlier_parts({name for (name,) in archived if name in tenants} - fenced)
+        archived = {name for (name,) in await cell.query("SELECT DISTINCT tenant FROM archive_parts")}
+    await _require_earlier_parts(storage, archived.intersection(tenants) - fenced)
     if only is not None and not tenants:
         raise AdminError(Reason.NOT_FOUND, f"there is no tenant {only!r}: see `postseal tenant list`")
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
@@ -268,7 +304,7 @@ async def archive(
             totals.skipped.append(tenant)
         except (TenantLocked, LockNotAvailable, DeadlockDetected):
             totals.locked.append(tenant)
-        except (OSError, ArchiveError) as error:  # Each tenant has its own folder.
+        except (OSError, ArchiveError, ObjectRefused) as error:  # Each tenant has its own folder.
             failures.append(f"{tenant} ({getattr(error, 'strerror', None) or error})")
         except DataError as error:
             failures.append(f"{tenant} (a stored value caused {describe_error(error)}: see PostgreSQL's log)")
@@ -276,6 +312,18 @@ async def archive(
         problem = f"Cannot write the archive files of these tenants: {', '.join(failures)}."
         raise StorageError(f"{problem} Check the free space and their folders, then repeat the command.")
     return totals
+
+
+async def _require_earlier_parts(storage: Storage, tenants: set[str]) -> None:
+    """Raise StorageError if no archived tenant has a folder, as in an empty mount point or a mistyped prefix."""
+    for tenant in sorted(tenants):
+        if await storage.has_folder(tenant):
+            return
+    if tenants:
+        raise StorageError(
+            f"{storage.location} has none of the earlier parts. Check --to, mount the archive's disk, or copy the "
+            f"parts here. If they were deleted on purpose, create the folder {storage.location}/{min(tenants)}/."
+        )
 
 
 # Arrays pass between these statements as text, because only PostgreSQL reads them.
@@ -469,7 +517,7 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
             try:
                 async with storage.open(tenant, part, files) as folder:
                     await _verify_part(connection, folder, sha256)
-            except ArchiveError as error:
+            except (ArchiveError, ObjectRefused) as error:
                 report.add(Violation(Invariant.ARCHIVE_BROKEN, tenant, detail=str(error)))
             except OSError as error:
                 detail = f"The part {part} cannot be read: {error.strerror or error}."
@@ -479,7 +527,7 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
         for (tenant,) in await (await connection.execute(active)).fetchall():
             try:
                 stored = await storage.list_names(tenant)
-            except OSError:  # The loop above has reported each recorded part that cannot be read.
+            except (OSError, ObjectRefused):  # The loop above has reported each recorded part that cannot be read.
                 continue
             cursor = await connection.execute("SELECT part FROM postseal.archive_parts WHERE tenant = %s", [tenant])
             unrecorded = stored - {part for (part,) in await cursor.fetchall()}
