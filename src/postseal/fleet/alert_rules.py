@@ -346,8 +346,8 @@ RULES: Final = (
         [
             _about_devices(f"has events that do not arrive: {ASK_DEVICE}", OUTBOX_STALLED),
             _about_devices(
-                "is online, but does not handle its commands: check that `postseal device receive` or its own "
-                "handler runs, and that its gateway allows /v1/deliveries/",
+                "is online, but does not handle its commands: check that its handler runs, and that its gateway "
+                "allows /v1/deliveries/. Run `postseal device status` on it",
                 COMMAND_STALLED,
             ),
             PUSH_STALLED,
