@@ -160,6 +160,17 @@ def test_a_rename_does_not_repeat_stored_events_behind_a_refused_one(
     assert (plane.numbers("sensor"), plane.numbers("renamed")) == ([1, 3, 4], [2, 5])
 
 
+def test_a_new_home_reports_the_gap_that_the_old_home_has_left(plane: Plane, device: Device, tmp_path: Path):
+    """Regression: a filler closed the gap, and neither the status nor an alert showed the loss."""
+    send(device, 1, 2, 3)
+    first, _, third = device.outbox.load([*device.outbox.pending_sizes(PROJECT, 3)])
+    post_batch(device._workers.down, [first, third], 0)
+    plane.enrol(tmp_path / "new", "sensor", adds_key=True)
+    with Device(tmp_path / "new") as replacement:
+        assert replacement.sync().filled == 1
+        assert [condition.code for condition in replacement.status().conditions] == ["events_lost"]
+
+
 def test_a_waiting_result_does_not_reach_another_tenant(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

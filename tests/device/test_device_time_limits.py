@@ -148,6 +148,19 @@ def test_the_next_process_gives_a_large_event_more_time_at_once(device: Device, 
     assert reasons(device) == ["kind_unknown"]
 
 
+def test_a_blocked_event_below_the_replay_floor_is_rejected(
+    plane: Plane, device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the raised floor made the event seem stored, so every later sync failed."""
+    device.send_all([LARGE, *beats(2)])
+    cron.duration_s = large_takes(math.inf)
+    cron.run(120, 3)
+    plane.raise_floor("sensor", 1)
+    monkeypatch.setattr(sender, "LOSS_INTERVAL_S", 0.0)
+    cron.run(120, sender.MIN_LOSSES + 1)
+    assert (reasons(device), device.outbox.streams()[0].pending) == (["body_too_large"], 0)
+
+
 @pytest.mark.parametrize("fault", ["kills", "outage", "outage from the event on"])
 def test_kills_and_outages_reject_nothing(device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, fault: str):
     def start_outage(events: Sequence[PendingEvent]) -> float:

@@ -162,7 +162,7 @@ def list_losses(file: Path) -> list[int | None]:
 
 
 def record_gaps(file: Path, project: str, producer: str, gaps: Iterable[tuple[int, int]]) -> None:
-    """Add sequences that a restored service has lost to `past_repairs`. The caller holds `syncing`.
+    """Add sequences that were lost in a restore to `past_repairs`. The caller holds `syncing`.
 
     Each sequence counts once, so the call can be repeated after a crash.
     """

@@ -466,7 +466,9 @@ class Sender:
                     self.gap_cause = "the service has lost events"
                 raise
             # Record a loss before fillers hide it. `outbox drop` leaves gaps on purpose, and a repair counts its own.
-            if (is_restored or lost) and (gaps := self._outbox.find_gaps(project, missing)):
+            # A gap that this home has never seen comes from an earlier home, or from the time after its backup.
+            unseen = [(gap.first, gap.last) for gap in remote.missing if gap.first > stream.highest]
+            if gaps := self._outbox.find_gaps(project, missing if is_restored or lost else unseen):
                 own = read_identity(self._store)
                 record_gaps(self._home.database, project, f"{own.tenant}/{own.device}", gaps)
             if filled := self._outbox.fill_gaps(project, missing):
@@ -597,9 +599,11 @@ class Sender:
         return True
 
     def _is_missing(self, job: Job, event: PendingEvent) -> bool:
-        """Whether the service lacks an event. Otherwise only the response was lost."""
+        """Whether the service may lack an event. Otherwise only the response was lost."""
         if (remote := fetch_stream(job.http, self._store, self.project)) is None:
             return False
+        if event.sequence <= remote.replay_floor:  # The floor hides gaps. A retry of a stored event has no effect.
+            return True
         return event.sequence > remote.highest or any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
 
     def _on_stuck(self, event: PendingEvent, report: SyncReport) -> _Step:
