@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from importlib.util import find_spec
 from random import shuffle
 from typing import TYPE_CHECKING, Any, cast
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 from postseal import names
 from postseal.client_tls import advise_on_cert_file, create_client_context
@@ -45,7 +45,7 @@ def check_url(url: str) -> None:
         if has_one_scheme and not any(re.search(r"[,\s]", each.hostname or "") for each in servers):
             return
     raise ValueError(
-        "write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT, and use a password without / ? or #."
+        "write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT, and percent-encode the password."
         " In a list, start every URL with the same scheme"
     )
 
@@ -155,11 +155,11 @@ async def connect(url: str, *, max_message_bytes: int | None = None, tls: ssl.SS
 
     async def attempt(parts: SplitResult, address: str, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
-        login, port = "".join(parts.netloc.rpartition("@")[:2]), parts.port or DEFAULT_PORT
         client, host = _create_client(max_message_bytes, tls), f"[{address}]" if ":" in address else address
         try:
             await client.connect(
-                [f"{parts.scheme}://{login}{host}:{port}"],
+                [f"{parts.scheme}://{host}:{parts.port or DEFAULT_PORT}"],
+                **_decode_login(parts),
                 tls_hostname=parts.hostname,
                 name="postseal",
                 error_cb=on_error,
@@ -199,6 +199,15 @@ async def connect(url: str, *, max_message_bytes: int | None = None, tls: ssl.SS
         return winner.result()
     # Prefer a refused password or certificate to an unreachable address, because it is the more useful error.
     raise min(failures, key=_is_unreachable, default=TimeoutError())
+
+
+def _decode_login(parts: SplitResult) -> dict[str, Any]:
+    """Return the URL's login as options of the library, which does not decode percent escapes."""
+    if parts.username is None:
+        return {}
+    if parts.password is None:
+        return {"token": unquote(parts.username)}
+    return {"user": unquote(parts.username), "password": unquote(parts.password)}
 
 
 def _is_unreachable(error: Exception) -> bool:

@@ -125,6 +125,24 @@ def test_a_url_that_is_invalid_or_may_expose_the_password_is_refused(url: str):
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("login", "expected"), [("ada:a%2F%5B@b", b'"pass": "a/[@b"'), ("a%2Fb", b'"auth_token": "a/b"')]
+)
+async def test_the_login_is_percent_decoded(login: str, expected: bytes):
+    received = asyncio.Future[bytes]()
+
+    async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b'INFO {"server_id":"x","version":"2.9.10","auth_required":true}\r\n')
+        received.set_result(await reader.readuntil(b"PING\r\n"))
+        writer.write(b"PONG\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
+        await broker.close(await broker.connect(f"nats://{login}@127.0.0.1:{server.sockets[0].getsockname()[1]}"))
+    assert expected in await received
+
+
+@pytest.mark.anyio
 async def test_closing_releases_the_socket_of_a_stalled_broker(monkeypatch: pytest.MonkeyPatch):
     """Regression: the library waited for its unsent data, and the socket stayed open."""
     monkeypatch.setattr(broker, "CLOSE_TIMEOUT_S", 0.05)
