@@ -5,6 +5,7 @@ Set POSTSEAL_URL, CREDENTIAL, KEY_FILE, KEYS (a JWK Set file), STORE (an SQLite 
 
 import base64
 import hashlib
+import http.client
 import json
 import os
 import sqlite3
@@ -14,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 
 from nacl.signing import SigningKey
-from receiver import Refused, open_envelope, read_keys, require_route, store_once
+from receiver import Refused, UnknownKey, open_envelope, read_keys, require_route, store_once
 
 PEM = Path(os.environ["KEY_FILE"]).read_text().splitlines()
 KEY = SigningKey(base64.b64decode("".join(PEM[1:-1]))[-32:])
@@ -55,6 +56,9 @@ def handle(item):
         require_route(event, os.environ["TENANT"], item["project"], os.environ["DEVICE"])
         with closing(sqlite3.connect(os.environ["STORE"])) as store:
             new = store_once(store, event)
+    except UnknownKey:
+        print("untrusted", item["sequence"], flush=True)
+        return settlement | {"verdict": "untrusted"}
     except Refused as refused:
         print("reject", item["sequence"], refused, flush=True)
         return settlement | {"verdict": "reject"}
@@ -66,6 +70,9 @@ def handle(item):
 
 while True:
     claim = {"number": time.time_ns() // 1_000_000, "limit": 100, "wait": 30}
-    items = call("/v1/deliveries/claim", claim)["items"]
-    if items:
-        call("/v1/deliveries/settle", {"items": [handle(item) for item in items]})
+    try:
+        if items := call("/v1/deliveries/claim", claim)["items"]:
+            call("/v1/deliveries/settle", {"items": [handle(item) for item in items]})
+    except (OSError, http.client.HTTPException) as error:  # The service offers unsettled deliveries again.
+        print("retrying after", error, flush=True)
+        time.sleep(5)

@@ -21,6 +21,10 @@ class Refused(Exception):
     """The delivery failed verification."""
 
 
+class UnknownKey(Refused):
+    """The envelope names a key that is not in the key file. The file may be outdated."""
+
+
 def is_valid(key, message, signature):
     """Check a base64 Ed25519 signature."""
     try:
@@ -72,7 +76,9 @@ def open_envelope(body, keys):
             raise Refused("wrong payload type")
         signed = b"DSSEv1 %d %s %d %s" % (len(TYPE), TYPE.encode(), len(payload), payload)
         key = keys.get(signature["keyid"])
-        if key is None or not is_valid(key, signed, signature["sig"]):
+        if key is None:
+            raise UnknownKey("no key of the tenant signed this envelope")
+        if not is_valid(key, signed, signature["sig"]):
             raise Refused("no key of the tenant signed this envelope")
         return json.loads(payload)
     except (ValueError, KeyError, TypeError):

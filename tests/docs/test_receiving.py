@@ -176,9 +176,9 @@ def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
     file = EXAMPLE / "puller.py"
     deployment = of_deployment(access, tmp_path)
     with serving(deployment, tmp_path) as url:
+        data = decision()
+        wanted = {"destination": device.name, "kind": data["kind"], "data": data}
         for _ in range(2):
-            data = decision()
-            wanted = {"destination": device.name, "kind": data["kind"], "data": data}
             ask(f"{url}/v1/projects/apollo/deliveries", sender, wanted, **{"Idempotency-Key": str(uuid4())})
         (tmp_path / "keys.json").write_text(json.dumps(ask(f"{url}/v1/keys", device.token.reveal())))
         spoil(tmp_path / "store.db", device.name, 2)
@@ -201,6 +201,11 @@ def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
                 query = "SELECT sequence, state, code FROM settlements ORDER BY sequence"
                 until(lambda: owner.execute(query).rowcount == 2)
                 assert owner.execute(query).fetchall() == [(1, "delivered", None), (2, "dead", "rejected")]
+            (tmp_path / "keys.json").write_text('{"keys": []}')
+            ask(f"{url}/v1/projects/apollo/deliveries", sender, wanted, **{"Idempotency-Key": str(uuid4())})
+            assert line_of(puller) == "untrusted 3"
+    with running([sys.executable, file], environment, tmp_path) as puller:
+        assert line_of(puller).startswith("retrying after")
 
 
 def spoil(store: Path, audience: str, sequence: int) -> None:
