@@ -574,3 +574,14 @@ async def test_every_dropped_unique_key_is_reported_with_the_statement_that_rest
         assert len(remedies) == len(drops)
         await connection.execute(";".join(remedies).encode())
         assert (await run_checks(connection)).holds
+
+
+def test_a_refusal_may_name_an_unknown_tenant(access: Access):
+    """Regression: one such request behind a custom verifier made `restore` refuse every later backup."""
+    with as_owner(access) as owner:
+        owner.execute(
+            "INSERT INTO audit_events (tenant, project, account, action, outcome, correlation_id)"
+            " VALUES ('elsewhere', 'zeus', 'partner', 'envelope', 'refused', gen_random_uuid()),"
+            " ('lost', NULL, 'ada', 'hold.place', 'done', gen_random_uuid())"
+        )
+    assert [each.tenant for each in asyncio.run(verify(access)).violations] == ["lost"]

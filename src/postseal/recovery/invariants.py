@@ -86,13 +86,15 @@ _NUMBERS_BEHIND: LiteralString = """'numbers_behind', NULL, NULL, NULL, NULL, NU
 _ADVANCE: LiteralString = "%1$L, setval(%1$L, greatest(nextval(%1$L), used) + 1000000)"
 ADVANCE_SEQUENCES: LiteralString = f"{_COLUMNS} SELECT {_SEQUENCES_BEHIND.replace('{result}', _ADVANCE)}"
 """Builds a statement that repairs every `numbers_behind`. That statement returns each sequence and its new value."""
+# A refusal's audit event may name an unknown tenant or project, because a custom verifier can return any name.
 CATALOGUE_CHECKS: LiteralString = f"""{_COLUMNS}
 SELECT 'id sequences', {_SEQUENCES_BEHIND.replace("{result}", _NUMBERS_BEHIND)}
 UNION ALL
 SELECT 'tenants', string_agg(format($$
     SELECT 'reference_broken', tenant, NULL, NULL, NULL, NULL, concat(%1$L, ' refers to an unknown tenant')
-    FROM (SELECT tenant FROM %1$I EXCEPT SELECT tenant FROM tenants) AS t
-$$, relname), 'UNION ALL') FROM columns WHERE attname = 'tenant' AND attnotnull AND relname NOT IN ('intents', 'nonces')
+    FROM (SELECT tenant FROM %1$I %2$s EXCEPT SELECT tenant FROM tenants) AS t
+$$, relname, CASE relname WHEN 'audit_events' THEN $$WHERE outcome <> 'refused'$$ END), 'UNION ALL')
+FROM columns WHERE attname = 'tenant' AND attnotnull AND relname NOT IN ('intents', 'nonces')
 """  # noqa: S608 - constants
 
 # Inbound and outbound streams share one range of ids.
@@ -136,7 +138,8 @@ FROM (
     UNION ALL
     SELECT tenant, unnest(projects), format('login %s', login) FROM enqueue_logins
     UNION ALL
-    SELECT DISTINCT tenant, project, 'an audit event' FROM audit_events WHERE project IS NOT NULL
+    SELECT DISTINCT tenant, project, 'an audit event' FROM audit_events
+    WHERE project IS NOT NULL AND outcome <> 'refused'
 ) AS n LEFT JOIN projects p USING (tenant, project) WHERE p.project IS NULL
 """
 
