@@ -48,6 +48,17 @@ async def test_database_outage_uses_no_permits():
             await authenticator.identify("192.0.2.1", "some credential")
 
 
+async def test_a_hanging_verifier_does_not_lock_a_credential_out(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.registry.authentication.VERIFY_TIMEOUT_S", 0.01)
+    identity = VerifiedIdentity("acme", "partner", None, Role.SENDER, "partner-1", frozenset())
+    hanging, answered = asyncio.Future[VerifiedIdentity](), asyncio.Future[VerifiedIdentity]()
+    answered.set_result(identity)
+    authenticator = Authenticator(Mock(verify=Mock(side_effect=[hanging, answered])), Rate(1, 3), lambda: 0.0)
+    with pytest.raises(Unavailable, match="did not respond"):
+        await asyncio.wait_for(authenticator.identify("192.0.2.1", "credential"), 10)
+    assert await authenticator.identify("192.0.2.1", "credential") == identity
+
+
 def test_wrong_credentials_use_up_the_peers_permits():
     """A peer that shows wrong credentials is limited, and only that peer."""
     authenticator = Authenticator(Once(), Rate(per_s=0.001, burst=3), lambda: 0.0)

@@ -27,7 +27,7 @@ from typing import LiteralString, Protocol
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
 from postseal.database.transaction import DATABASE_DEADLINE_S
-from postseal.errors import Reason, Refused, TenantFenced
+from postseal.errors import Reason, Refused, TenantFenced, Unavailable
 from postseal.limits import Cache, Quota, Rate, RateLimiter, peer_key
 from postseal.tasks import start_shared
 from postseal.wire.identity import parse_credential, parse_signature
@@ -35,6 +35,8 @@ from postseal.wire.identity import parse_credential, parse_signature
 CACHE_SIZE = 20_000
 CACHE_TTL_S = 5.0
 """How long a verification's result is reused, counted from its start. Operators' credentials are never cached."""
+VERIFY_TIMEOUT_S = 10.0
+"""For a custom verifier. All requests with one credential share a call, so a hanging call would lock them out."""
 MIN_CACHED_S = 1.0
 """Even a slow verification is cached this long, or a request would repeat it and add to the overload."""
 ONCE_VALID_SIZE = 100_000
@@ -329,7 +331,10 @@ class Authenticator:
         async def verify_once() -> tuple[VerifiedIdentity | None, float]:
             began_s = self._clock()
             try:
-                return await self._verifier.verify(credential), began_s
+                async with asyncio.timeout(None if self._is_verifier_cheap else VERIFY_TIMEOUT_S):
+                    return await self._verifier.verify(credential), began_s
+            except TimeoutError:
+                raise Unavailable("the credential verifier did not respond in time: try again") from None
             finally:
                 del self._verifying[digest]  # A done callback would be too late: a new request could run before it.
 
