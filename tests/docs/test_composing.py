@@ -61,16 +61,16 @@ def test_the_example_uses_its_custom_verifier_keys_scheduler_and_sender(access: 
     url = "https://broker.internal/orders"
     orders, closed = new_destination(access, url=url), new_destination(access, tenant="globex", url=url)
     queue_one(closed)
-    file, seed = program("composing.md", "own.py", tmp_path), ed25519.generate()
+    file, seeds = program("composing.md", "own.py", tmp_path), [ed25519.generate() for _ in range(3)]
     environment = of_deployment(access, tmp_path) | {
         "PARTNER_CREDENTIAL": CREDENTIAL,
-        "ACME_SEED": seed.hex(),
         "CLOSED": "globex,initech",
     }
-    keyid = ed25519.thumbprint(ed25519.public_key(seed))
-    with running([sys.executable, file, "register"], environment, tmp_path) as registering:
-        assert line_of(registering) == f"registered {keyid}"
-        assert registering.wait(60) == 0
+    keyid = ed25519.thumbprint(ed25519.public_key(seeds[1]))
+    for command, count in (("register", 2), ("rotate", 3)):
+        environment["ACME_SEEDS"] = ",".join(seed.hex() for seed in seeds[:count])
+        with running([sys.executable, file, command], environment, tmp_path) as changing:
+            assert changing.wait(60) == 0
     with running([sys.executable, file], environment, tmp_path) as service:
         address = line_of(service)
         with pytest.raises(urllib.error.HTTPError, match="401"):

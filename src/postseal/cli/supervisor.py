@@ -27,6 +27,7 @@ from postseal.cli import SecretFilter
 from postseal.console.app import Console
 from postseal.database.access import Access, open_access
 from postseal.database.session import Session
+from postseal.delivery.push.http import Sender
 from postseal.delivery.sweep import running_sweep
 from postseal.errors import StartupError
 from postseal.http.server import files_needed, listening
@@ -40,9 +41,11 @@ from postseal.process import (
     handling_signals,
     shutdown_on_signal,
 )
+from postseal.registry.authentication import CredentialVerifier
 from postseal.registry.counters import saving
+from postseal.registry.signing_keys import SigningKeys
 from postseal.service.compose import running_service
-from postseal.service.worker import running_worker
+from postseal.service.worker import NewScheduler, running_worker
 from postseal.settings import Settings
 from postseal.tasks import wait_until_set
 
@@ -73,10 +76,15 @@ async def run(
     *,
     console: socket.socket | None = None,
     is_child: bool = False,
+    verifier: CredentialVerifier | None = None,
+    signing_keys: SigningKeys | None = None,
+    scheduler: NewScheduler | None = None,
+    sender: Sender | None = None,
 ) -> None:
     """Run the service, console, worker and sweep in this process until a stop signal, then shut down gracefully.
 
     A second signal forces an exit, except in a child process, where the supervisor decides.
+    The last four arguments replace built-in components: see docs/composing.md.
     """
     files = files_needed(settings)
     allow_open_files(files)
@@ -103,11 +111,24 @@ async def run(
             if delivery:
                 delivery.worker.wake()
 
-        service = await enter(running_service(settings, access, on_enqueue=on_enqueue))
+        service = await enter(
+            running_service(
+                settings, access, verifier=verifier, signing_keys=signing_keys, sender=sender, on_enqueue=on_enqueue
+            )
+        )
         if settings.sweep:
             service.sampler.sweeper = await closed_last.enter_async_context(running_sweep(settings, access, stop=stop))
         if settings.worker:
-            worker = running_worker(settings, access, files=files, gate=service.outbox.gate, stop=stop)
+            worker = running_worker(
+                settings,
+                access,
+                scheduler=scheduler,
+                sender=sender,
+                signing_keys=signing_keys,
+                files=files,
+                gate=service.outbox.gate,
+                stop=stop,
+            )
             delivery = await closed_last.enter_async_context(worker)
             service.sampler.watch(delivery.worker, delivery.database)
             service.sampler.pusher = delivery.pusher

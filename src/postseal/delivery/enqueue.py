@@ -105,6 +105,7 @@ _UNUSABLE_KEY = (
     "the tenant's signing key is missing or cannot be used: copy the active key's file to `signing_keys_dir` on every "
     "machine. Only if every copy is lost, run `postseal key rotate`"
 )
+_STORE_FAILED = "the key store did not sign with an active key of the tenant: see `not_signed` in the service's log"
 _BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"
 _EXPIRED = "the expiry has passed"
 _REASONS = {
@@ -444,6 +445,8 @@ class _Batch:
     @property
     def signing_advice(self) -> str:
         """The cause of `signing_failure`, and its fix."""
+        if not isinstance(self.outbox.keys, PemFolder):
+            return _STORE_FAILED
         return _UNUSABLE_KEY if self.locked.signing_key else _NO_KEY
 
     async def enqueue(

@@ -208,15 +208,6 @@ async def listening(service: Service, listener: socket.socket, *, routes: Sequen
         abort.cancel()
 
 
-async def serve(
-    service: Service, listener: socket.socket, *, stop: asyncio.Event, ready: Callable[[], None] = lambda: None
-) -> None:
-    """Serve HTTP until `stop` is set. Calls `ready` once requests are accepted."""
-    async with listening(service, listener):
-        ready()
-        await stop.wait()
-
-
 def files_needed(settings: Settings) -> int:
     """Return the number of file descriptors that one process needs, including its worker."""
     worker = worker_files(settings) if settings.worker else 0
