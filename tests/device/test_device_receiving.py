@@ -36,7 +36,7 @@ from postseal.registry.operation import Request
 from postseal.registry.signing_keys import write_key
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.keyset import KeysetUntrusted
+from postseal.wire.keyset import KeysetRefused, KeysetUntrusted
 
 SETTLE = "/v1/deliveries/settle"
 
@@ -376,12 +376,22 @@ def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     assert (condition.code, "Ask an operator for a code" in condition.advice) == ("signing_keys_replaced", True)
     plane.make_due()
     assert device.receive(lambda _event: None).claimed == 0
-    assert plane.query("SELECT code FROM attempts WHERE tenant = %s") == [("untrusted",)]
+    assert plane.query("SELECT code FROM attempts WHERE tenant = %s") == []
     plane.enrol(home, "sensor", adds_key=True)
     assert device.receive(lambda _event: None).handled == 1
     assert device.status().conditions == []
     device.sync()
     assert waiting.event_id in {event["eventId"] for event in plane.retained("sensor").values()}
+
+
+def test_a_command_is_released_if_its_key_cannot_be_fetched(plane: Plane, device: Device):
+    plane.deliver("sensor", attempt_limit=1)
+    with patch.object(trust.TrustedKeys, "verify", side_effect=Unreachable("no key set")), pytest.raises(Unreachable):
+        device.receive(print)
+    device.receive(print)  # This call sends the release.
+    plane.make_due()
+    device.receive(print)
+    assert plane.query("SELECT state FROM settlements WHERE tenant = %s") == [("delivered",)]
 
 
 def test_a_command_keeps_its_attempts_until_the_key_set_is_trusted_again(
@@ -390,8 +400,10 @@ def test_a_command_keeps_its_attempts_until_the_key_set_is_trusted_again(
     """Regression: commands became dead letters while the servers lacked the files of earlier keys."""
     monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
     plane.deliver("sensor")
-    with patch.object(trust, "fetch_keyset", side_effect=KeysetUntrusted):
-        assert device.receive(print).claimed == 0
+    for error in (KeysetUntrusted, KeysetRefused):
+        with patch.object(trust, "fetch_keyset", side_effect=error):
+            assert device.receive(print).claimed == 0
+        assert [each.code for each in device.status().conditions] == ["signing_keys_replaced"]
     assert plane.query("SELECT blocked FROM presence WHERE tenant = %s") == [("signing_keys_replaced",)]
     assert (device.receive(print).handled, device.status().conditions) == (1, [])
 

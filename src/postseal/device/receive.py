@@ -105,6 +105,10 @@ class _Lease:
     def is_late(self) -> bool:
         return uptime_s() > self.last_start_s
 
+    def make_settlement(self, verdict: str) -> Settlement:
+        fence = {name: getattr(self.delivery, name) for name in ("project", "sequence", "attempt", "token")}
+        return self.ends_s, {**fence, "verdict": verdict}
+
 
 @dataclass(slots=True)
 class _Call:
@@ -651,19 +655,12 @@ class Receiver:
 
         def handle_all(leases: list[_Lease], settlements: list[Settlement]) -> None:
             nonlocal has_started
-            for lease in leases:
-                delivery, verdict = lease.delivery, "release"
-                with suppress(ResultsUnreadable):  # The handler has not started. The next claim checks again.
-                    if not self._must_release() and not lease.is_late and self._has_room():
-                        span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
-                        with self._watcher.watch(delivery, lease.duration_s), span:
-                            verdict = self._handle(lease)
-                            error = None if verdict in ("delivered", "release") else verdict
-                            tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
-                if verdict != "release":
-                    self._watcher.clear_crash(delivery, is_ordered=delivery.ordered)
-                fence = {name: getattr(delivery, name) for name in ("project", "sequence", "attempt", "token")}
-                settlements.append((lease.ends_s, {**fence, "verdict": verdict}))
+            for index, lease in enumerate(leases):
+                try:
+                    settlements.append(lease.make_settlement(self._handle_or_release(lease)))
+                except Unreachable:  # The key set cannot be fetched. That must cost the commands no attempt.
+                    self._settlements.add([each.make_settlement("release") for each in leases[index:]])
+                    raise
             released = sum(settlement["verdict"] == "release" for _, settlement in settlements)
             report.deferred += released
             started = len(leases) - released
@@ -775,6 +772,20 @@ class Receiver:
         attempt = max(cast("int", item["attempt"]) for _, item in self._settlements.unconfirmed[project])
         return self._conditions.watch(f"settling in {project}", self._claims.stop, attempt=attempt)
 
+    def _handle_or_release(self, lease: _Lease) -> str:
+        """Return the verdict of `_handle`, or `release` if the command cannot start now. Raises Unreachable."""
+        delivery, verdict = lease.delivery, "release"
+        with suppress(ResultsUnreadable):  # The handler has not started. The next claim checks again.
+            if not self._must_release() and not lease.is_late and self._has_room():
+                span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
+                with self._watcher.watch(delivery, lease.duration_s), span:
+                    verdict = self._handle(lease)
+                    error = None if verdict in ("delivered", "release") else verdict
+                    tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
+        if verdict != "release":
+            self._watcher.clear_crash(delivery, is_ordered=delivery.ordered)
+        return verdict
+
     def _handle(self, lease: _Lease) -> str:
         """Process one delivery and return its verdict."""
         delivery, handler, report = lease.delivery, self._call.handler, self._call.report
@@ -822,6 +833,8 @@ class Receiver:
         """Return the verdict for a delivery that failed verification."""
         log.warning("command %s failed verification: %s", delivery.delivery, refused)
         if refused.reason is Reason.KEY_UNKNOWN:
+            if self._keys.are_replaced:  # The command is not at fault. No claim leases it until the keys are trusted.
+                return "release"
             if not self._conditions.get("signing keys"):  # That condition has the better advice.
                 problem = "a command is signed by a key that this device does not trust"
                 advice = "If the key was revoked, ask an operator to cancel the command and send it again."

@@ -165,7 +165,10 @@ class TrustedKeys:
             advice = (
                 f"If the service was restored, its operator must repeat the lost key changes. Otherwise: {NEW_CODE}"
             )
-            self._conditions.report("signing keys", "keyset_refused", problem, advice)
+            if self.are_replaced:
+                self._conditions.report("signing keys", "signing_keys_replaced", f"commands wait: {problem}", advice)
+            else:
+                self._conditions.report("signing keys", "keyset_refused", problem, advice)
         else:
             if latest is None:
                 return
