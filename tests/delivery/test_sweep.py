@@ -184,6 +184,18 @@ async def test_deletion_waits_after_a_failover(
         assert (await sweeper.once()).swept == 3
 
 
+async def test_a_running_sweep_notices_a_restored_snapshot(device: Device, access: Access):
+    with as_owner(access) as owner:
+        owner.execute(BEGIN_TIMELINE, {"after": 0})
+        owner.execute("UPDATE timelines SET began_at = now(), ticks = 5")
+        await sweep(access)
+        owner.execute("UPDATE timelines SET ticks = 4")
+    add_expired(access, device, 3)
+    with pytest.raises(AdminError, match="sweep_grace_hours"):
+        await sweep(access)
+    assert payloads(access) == 3
+
+
 async def test_placing_a_hold_waits_for_the_current_batch(service: Service, device: Device, access: Access) -> None:
     add_expired(access, device, 5)
 

@@ -74,13 +74,21 @@ def seen_positions() -> dict[datetime, Position]:
     return _positions.copy()
 
 
+def _advance_position(read: tuple[Any, ...], seen: dict[datetime, Position]) -> bool:
+    """Remember the position in a row from READ_TIMELINE. Return False instead if the row shows a rollback."""
+    _, began_at, log, ticks, is_same_server = read
+    seen_log, seen_ticks = seen.get(began_at, (0, 0))
+    if not is_same_server or log < seen_log or ticks < seen_ticks:
+        return False
+    _positions[began_at] = max((log, ticks), _positions.get(began_at, (0, 0)))
+    return True
+
+
 async def check_timeline(connection: Connection, read: tuple[Any, ...] | None, seen: dict[datetime, Position]) -> int:
     """Return the current timeline, given the row from READ_TIMELINE. Begins a new timeline after a rollback."""
     assert read is not None  # noqa: S101 - there is always a server
-    timeline, began_at, log, ticks, is_same_server = read
-    seen_log, seen_ticks = seen.get(began_at, (0, 0))
-    if is_same_server and log >= seen_log and ticks >= seen_ticks:
-        _positions[began_at] = max((log, ticks), _positions.get(began_at, (0, 0)))
+    timeline = read[0]
+    if _advance_position(read, seen):
         return timeline
     await begin_timeline(connection, after=timeline or 0)
     if timeline:
@@ -125,12 +133,13 @@ WHERE went_back_at <= now() AND tenant NOT IN (SELECT tenant FROM fences)
 async def find_rollback(connection: Connection) -> datetime | None:
     """Return when the cell or an active tenant last lost commits, or None. Writes nothing.
 
-    If the server has changed and no process has recorded that yet, the result is the current time.
+    For a rollback that no process has recorded yet, the result is the current time.
     """
+    seen = seen_positions()
     [[now, is_standby]] = await (await connection.execute("SELECT now(), pg_is_in_recovery()")).fetchall()
     if not is_standby:  # READ_TIMELINE fails on a standby.
-        [[timeline, *_, is_same_server]] = await (await connection.execute(READ_TIMELINE)).fetchall()
-        if timeline and not is_same_server:
+        [read] = await (await connection.execute(READ_TIMELINE)).fetchall()
+        if read[0] and not _advance_position(read, seen):  # A new database has no timeline yet.
             return now
     [[latest]] = await (await connection.execute(LATEST_LOSS, [await last_rollback(connection)])).fetchall()
     return latest
