@@ -7,6 +7,7 @@ import signal
 import subprocess
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -146,11 +147,12 @@ def test_dry_run_names_an_unfinished_move(on_database: Cli, access: Access, devi
     assert "skips acme: repeat the unfinished `postseal tenant move`" in ran.err
 
 
-def test_both_commands_explain_the_grace_period(on_database: Cli, access: Access) -> None:
+def test_sweep_and_archive_explain_the_grace_period(on_database: Cli, access: Access, tmp_path: Path) -> None:
     with as_owner(access) as owner:
         owner.execute("INSERT INTO timelines (timeline, server) VALUES (2, 'the old primary')")
     assert "may have lost a legal hold" in on_database("sweep", "--dry-run").err
     assert "may have lost a legal hold" in on_database("sweep", "--once").why
+    assert "may have lost a legal hold" in on_database("archive", "--to", tmp_path, "--older-than-days", 1).why
 
 
 def test_once_ends_when_nothing_is_left(on_database: Cli, access: Access, device: Device) -> None:

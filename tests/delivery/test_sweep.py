@@ -16,13 +16,14 @@ from structlog.testing import capture_logs
 
 from fleet import ACCOUNT, Device, as_owner, enrol, local_operator, stored
 from postseal.database.access import Access
-from postseal.database.pool import Connection
+from postseal.database.pool import Connection, Database, Part
 from postseal.delivery import sweep as sql
 from postseal.delivery.failover import BEGIN_TIMELINE
 from postseal.delivery.sweep import Counts, Swept, composed_sweep, running_sweep
 from postseal.errors import AdminError, Outcome, Reason, Receipt, Refusal, Unavailable
 from postseal.feed.streams import ClosedRange, ExpiredEnvelope, RetainedEnvelope, read_page
 from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.operation import Request
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
@@ -180,6 +181,9 @@ async def test_deletion_waits_after_a_failover(
                 await until_async(lambda: any(line["event"] == "sweep_suspended" for line in lines))
         with pytest.raises(AdminError, match="sweep_grace_hours"):
             await sweep(access)
+        async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
+            with pytest.raises(AdminError, match="sweep_grace_hours"):
+                await sql.count_deletable(local_operator(admin), Request())
     async with composed_sweep(Settings(sweep_grace_hours=0) if is_suspended else QUICK, access) as sweeper:
         assert (await sweeper.once()).swept == 3
 

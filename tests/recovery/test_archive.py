@@ -440,7 +440,10 @@ async def test_a_mistyped_prefix_is_not_taken_for_the_archive(history: History, 
     history.url = s3.url
     history.execute(SWEEP)
     assert [(await history.archive()).parts for _ in range(2)] == [1, 0]
-    history.url = f"{s3.url}x"
+    s3.fault = lambda request: Response("<Code>AccessDenied</Code>", 403) if "acme" in request.url else None
+    with pytest.raises(StorageError, match="acme/: AccessDenied"):
+        await history.archive()
+    history.url, s3.fault = f"{s3.url}x", lambda _request: None
     with pytest.raises(StorageError, match="none of the earlier parts"):
         await history.archive()
     with closing(HTTPConnection(os.environ["AWS_ENDPOINT_URL"].removeprefix("http://"))) as client:

@@ -162,7 +162,8 @@ def archive_events(
 
     storage, age = run_until_signal(open_storage(to)), timedelta(days=older_than_days)
     with explaining_interruption(partial(say, OUTCOME_UNKNOWN)), session.access(as_owner=True) as access:
-        archived = run_until_signal(archive(access, storage, age, session.account, only=tenant))
+        hours = session.settings.sweep_grace_hours
+        archived = run_until_signal(archive(access, storage, age, session.account, only=tenant, grace_hours=hours))
     session.print(record(archived))
     if archived.locked:
         fail(f"Other sessions hold locks on these tenants: {', '.join(archived.locked)}. Repeat the command later.")

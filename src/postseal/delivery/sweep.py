@@ -168,8 +168,8 @@ async def explain_suspension(connection: Connection, grace_hours: int) -> str | 
     if abs(now - went_back) >= grace:  # A time from a clock that was far ahead must not stop deletion for good.
         return None
     return (
-        f"No payload is deleted until {went_back + grace:%Y-%m-%d %H:%M:%SZ}, because a failover or a restore may have "
-        "lost a legal hold. Check `postseal hold list`. To delete sooner, set sweep_grace_hours to 0."
+        f"Deletion and archiving wait until {went_back + grace:%Y-%m-%d %H:%M:%SZ}, because a failover or a restore "
+        "may have lost a legal hold. Check `postseal hold list`. To continue sooner, set sweep_grace_hours to 0."
     )
 
 
@@ -380,9 +380,12 @@ class Deletable(Result):
     expired: int
 
 
-@operation("GET", atomic=False)
+@operation("GET", atomic=False, errors=[Reason.CONFLICT])
 async def count_deletable(operator: Operator, _: Request) -> Deletable:
     """Count the expired payloads of all tenants that are not paused and have no legal hold."""
+    explain = partial(explain_suspension, grace_hours=operator.settings.sweep_grace_hours)
+    if suspension := await operator.database.transact(explain, tenant=None):
+        raise AdminError(Reason.CONFLICT, suspension)
     return Deletable(sum(row.deletable for row in await survey(operator.database)))
 
 

@@ -35,6 +35,7 @@ from postseal.database.migrate import migrations
 from postseal.database.pool import connect, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.push.addresses import MAX_PORT
+from postseal.delivery.sweep import explain_suspension
 from postseal.errors import AdminError, ArchiveError, Reason, StorageError
 from postseal.ingest.store import LOOK_UP_ARCHIVED
 from postseal.private_files import exists, sync_folder
@@ -63,7 +64,13 @@ ENDPOINT_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,
 MAX_OBJECT_BYTES = 256 << 20  # A full part has about 20 MB.
 REQUEST_TIMEOUT = timedelta(minutes=2)
 MAX_RETRIES = 4
-OBJECT_CODES = ("AccessDenied", "InvalidObjectState", "KMS.")  # Prefixes of the S3 errors that can affect one object.
+OBJECT_CODES = ("AccessDenied", "InvalidObjectState", "KMS.Disabled", "KMS.NotFound", "KMS.KMSInvalidState")
+"""Prefixes of the lasting S3 errors that can affect a single object."""
+S3_ADVICE = {
+    "InvalidObjectState": "Restore the object from its storage class.",
+    "KMS.ThrottlingException": "Repeat the command later.",
+    "RequestTimeTooSkewed": "Correct this machine's clock.",
+}
 
 
 class ObjectRefused(StorageError):
@@ -137,10 +144,9 @@ class Bucket:
 
     async def has_folder(self, tenant: str) -> bool:
         """Whether the tenant has an object here, even one that only stands for an empty folder."""
-        with suppress(ObjectRefused), self._hiding_secrets("list", f"{tenant}/"):
+        with self._hiding_secrets("list", f"{tenant}/"):
             pages = self._store.list(f"{tenant}/", chunk_size=1)  # pyright: ignore[reportUnknownMemberType]
             return bool(await run_in_thread(lambda: next(pages, None)))
-        return False
 
     @asynccontextmanager
     async def create(self, tenant: str, part: str) -> AsyncGenerator[Path]:
@@ -211,9 +217,8 @@ def _explain(message: str) -> str:
     if status := re.search(r"status code: (429|50[0234])", message):
         return f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
     if code := re.search(r"<Code>((?:KMS\.)?[A-Za-z]{1,40})</Code>", message):
-        if code[1] == "RequestTimeTooSkewed":
-            return f"{code[1]}. Correct this machine's clock."
-        return f"{code[1]}. Check the bucket, its permissions and free space, the credentials and AWS_REGION."
+        default = "Check the bucket, its permissions and free space, the credentials and AWS_REGION."
+        return f"{code[1]}. {S3_ADVICE.get(code[1], default)}"
     return (
         "no usable response in time. Check the network, the certificate, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, "
         "AWS_REGION and AWS_ENDPOINT_URL. An http:// endpoint needs AWS_ALLOW_HTTP=true."
@@ -281,10 +286,15 @@ class _Protected(Exception):
 
 
 async def archive(
-    access: Access, storage: Storage, age: timedelta, account: str, *, only: str | None = None
+    access: Access, storage: Storage, age: timedelta, account: str, *, only: str | None = None, grace_hours: int = 0
 ) -> Archived:
-    """Archive the events older than `age`, of all tenants or `only` one. After any error, it is safe to call again."""
+    """Archive the events older than `age`, of all tenants or `only` one. After any error, it is safe to call again.
+
+    Raises AdminError within `grace_hours` of a failover or a restore, which may have lost a legal hold.
+    """
     async with open_cell(access, "") as cell:
+        if suspension := await explain_suspension(cell.connection, grace_hours):
+            raise AdminError(Reason.CONFLICT, suspension)
         existing = "SELECT tenant FROM tenants EXCEPT SELECT tenant FROM fences WHERE state = 'deleted'"
         tenants = [name for (name,) in await cell.query(existing) if only in (None, name)]
         fenced = {name for (name,) in await cell.query("SELECT tenant FROM fences")}
@@ -316,9 +326,15 @@ async def archive(
 
 async def _require_earlier_parts(storage: Storage, tenants: set[str]) -> None:
     """Raise StorageError if no archived tenant has a folder, as in an empty mount point or a mistyped prefix."""
+    refusal = None
     for tenant in sorted(tenants):
-        if await storage.has_folder(tenant):
-            return
+        try:
+            if await storage.has_folder(tenant):
+                return
+        except ObjectRefused as error:
+            refusal = error
+    if refusal:
+        raise refusal
     if tenants:
         raise StorageError(
             f"{storage.location} has none of the earlier parts. Check --to, mount the archive's disk, or copy the "
