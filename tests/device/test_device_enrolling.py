@@ -577,8 +577,8 @@ def test_a_revoked_key_is_not_trusted_while_no_key_set_can_be_verified(plane: Pl
     with pytest.raises(Unreachable, match="activate a signing key"):
         device.receive(lambda _event: None)
     plane.create_signing_key()
-    report = device.receive(lambda _event: None)
-    assert (report.handled, report.deferred) == (0, 1)
+    assert device.receive(lambda _event: None).claimed == 0
+    assert [condition.code for condition in device.status().conditions] == ["signing_keys_replaced"]
 
 
 def test_enrolment_waits_while_its_address_is_over_the_limit(

@@ -5,12 +5,12 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import DEFAULT, Mock, patch
 from uuid import uuid4
 
 import pytest
 from hostile import answer, between, forward, listening, problem
-from plane import BOOT_ID, Opened, Plane, beat, send, set_url
+from plane import BOOT_ID, PROJECT, Opened, Plane, beat, send, set_url
 
 from fleet import as_owner
 from postseal.cli import own_device
@@ -384,14 +384,20 @@ def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     assert waiting.event_id in {event["eventId"] for event in plane.retained("sensor").values()}
 
 
-def test_a_command_is_released_if_its_key_cannot_be_fetched(plane: Plane, device: Device):
-    plane.deliver("sensor", attempt_limit=1)
-    with patch.object(trust.TrustedKeys, "verify", side_effect=Unreachable("no key set")), pytest.raises(Unreachable):
+def test_no_verdict_is_lost_if_a_key_cannot_be_fetched(plane: Plane, device: Device):
+    plane.query("UPDATE destinations SET unordered = true WHERE tenant = %s RETURNING 1")
+    plane.deliver("sensor", 3, attempt_limit=1)
+    receiver = device._workers.receiver
+    receiver._claims.size = 3
+    failing = Mock(wraps=receiver._keys.verify, side_effect=[DEFAULT, Unreachable("no key set")])
+    with patch.object(receiver._keys, "verify", failing), pytest.raises(Unreachable):
         device.receive(print)
-    device.receive(print)  # This call sends the release.
+    verdicts = [item["verdict"] for _, item in receiver._settlements.unconfirmed[PROJECT]]
+    assert verdicts == ["delivered", "release", "release"]
+    device.receive(print)  # This call sends them.
     plane.make_due()
     device.receive(print)
-    assert plane.query("SELECT state FROM settlements WHERE tenant = %s") == [("delivered",)]
+    assert plane.query("SELECT state FROM settlements WHERE tenant = %s") == [("delivered",)] * 3
 
 
 def test_a_command_keeps_its_attempts_until_the_key_set_is_trusted_again(

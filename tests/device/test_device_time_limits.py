@@ -159,6 +159,7 @@ def test_a_blocked_event_below_the_replay_floor_is_rejected(
     monkeypatch.setattr(sender, "LOSS_INTERVAL_S", 0.0)
     cron.run(120, sender.MIN_LOSSES + 1)
     assert (reasons(device), device.outbox.streams()[0].pending) == (["body_too_large"], 0)
+    assert "may have arrived" in str([entry.detail for entry in device.outbox.entries("rejected")])
 
 
 @pytest.mark.parametrize("fault", ["kills", "outage", "outage from the event on"])

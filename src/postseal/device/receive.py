@@ -659,7 +659,7 @@ class Receiver:
                 try:
                     settlements.append(lease.make_settlement(self._handle_or_release(lease)))
                 except Unreachable:  # The key set cannot be fetched. That must cost the commands no attempt.
-                    self._settlements.add([each.make_settlement("release") for each in leases[index:]])
+                    settlements += [each.make_settlement("release") for each in leases[index:]]
                     raise
             released = sum(settlement["verdict"] == "release" for _, settlement in settlements)
             report.deferred += released
@@ -689,7 +689,11 @@ class Receiver:
                 if not self._call.has_threads:
                     self._wait_for_thread(project)
         else:
-            handle_all(leases, settlements)
+            try:
+                handle_all(leases, settlements)
+            except Unreachable:
+                self._settlements.add(settlements)  # The next call sends them.
+                raise
         if not self._call.has_threads:
             self._settle(settlements)
 

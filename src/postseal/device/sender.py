@@ -493,8 +493,8 @@ class Sender:
         batcher.store_stuck()
         if not (result := self._deliver(job, events)):
             # An outage may have begun with this request, so a control must also arrive after it.
-            is_stuck = is_tested and self._send_controls(job, control, 1) and self._is_missing(job, events[0])
-            return self._on_stuck(events[0], job.report) if is_stuck else _Step.LOST
+            loss = is_tested and self._send_controls(job, control, 1) and self._describe_loss(job, events[0])
+            return self._on_stuck(events[0], job.report, loss) if loss else _Step.LOST
         verdicts, now_ms = result
         beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
         has_other_events = batcher.on_beyond_window(beyond)
@@ -598,19 +598,20 @@ class Sender:
             return False
         return True
 
-    def _is_missing(self, job: Job, event: PendingEvent) -> bool:
-        """Whether the service may lack an event. Otherwise only the response was lost."""
+    def _describe_loss(self, job: Job, event: PendingEvent) -> str | None:
+        """Say what is known about an event that the service may lack. Return None if only the response was lost."""
         if (remote := fetch_stream(job.http, self._store, self.project)) is None:
-            return False
-        if event.sequence <= remote.replay_floor:  # The floor hides gaps. A retry of a stored event has no effect.
-            return True
-        return event.sequence > remote.highest or any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
+            return None
+        if event.sequence <= remote.replay_floor:  # The floor hides gaps.
+            return "it may have arrived, so resend it only with `outbox retry`"
+        is_in_gap = any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
+        return "it never got through" if is_in_gap or event.sequence > remote.highest else None
 
-    def _on_stuck(self, event: PendingEvent, report: SyncReport) -> _Step:
+    def _on_stuck(self, event: PendingEvent, report: SyncReport, loss: str) -> _Step:
         """Count the loss, and reject the event after MIN_LOSSES, because its gap stops all later events."""
         batcher = self.batcher
         if batcher.count_loss(event) >= MIN_LOSSES and batcher.failure:
-            refused = Refused(Reason.BODY_TOO_LARGE, f"it never got through: {batcher.failure.problem}")
+            refused = Refused(Reason.BODY_TOO_LARGE, f"{loss}: {batcher.failure.problem}")
             self._count(self._outbox.settle([(event, refused)], 0), report)
             batcher.forget([event])
             batcher.beyond_window = 0  # The filler goes next, and moves the window.
