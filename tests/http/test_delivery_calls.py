@@ -374,7 +374,8 @@ def test_finished_delivery_shows_its_outcome_and_attempts(publisher: Publisher, 
     identity = publisher.send().document["delivery"]
     publisher.destination.end(1, state, "status_5xx" if state == "dead" else None, attempts=2)
     shown = publisher.shown(identity)
-    assert (shown["state"], shown["why"], shown["nextAttemptAtMs"]) == (state, None, None)
+    assert (shown["state"], shown["nextAttemptAtMs"]) == (state, None)
+    assert (shown["why"] and shown["why"]["code"]) == ("may_have_run" if state in ("expired", "cancelled") else None)
     assert abs(shown["settledAtMs"] - shown["createdAtMs"]) < 60_000
     failed = [(attempt["attempt"], attempt["code"]) for attempt in shown["attempts"]]
     assert failed == ([(1, "status_5xx"), (2, "status_5xx")] if state == "dead" else [])
