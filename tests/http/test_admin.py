@@ -309,6 +309,7 @@ def test_raising_the_replay_floor_is_audited(site: Site, operator: str, tenant: 
     assert (account, project, action) == ("owner-1", "apollo", "stream.raise-floor")
     assert detail["reason"] == "2 and 3 are lost"
     assert (second["from"], second["to"], second["forced"]) == (3, 9, True)
+    assert len(read(site, operator, "/audit?device=device-01&action=stream.raise-floor").document["items"]) == 2
 
 
 def test_audit_log_is_limited_to_the_operators_projects(site: Site, operator: str, tenant: str, device: Device) -> None:
@@ -331,6 +332,7 @@ def test_audit_log_is_limited_to_the_operators_projects(site: Site, operator: st
     own = [("apollo", "accepted"), ("apollo", "accepted"), ("apollo", "sequence_conflict")]
     assert seen(operator) == own
     both = operator_of(site, tenant, "apollo", "zeus")
+    assert ["postseal-warning" in read(site, each, "/audit").headers for each in (operator, both)] == [True, False]
     assert seen(both) == [*own, (None, "envelope_malformed"), ("zeus", "accepted")]
     assert seen(both, "?project=zeus") == [("zeus", "accepted")]
     assert seen(operator, "?outcome=accepted") == own[:2]

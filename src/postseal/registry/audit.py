@@ -57,7 +57,9 @@ class EventQuery(Request):
     before: Annotated[EventId | None, doc("The last events before this one.", metavar="ID")] = None
     after: Annotated[EventId | None, doc("The first events after this one.", metavar="ID")] = None
     limit: Limit = DEFAULT_LIMIT
-    device: Annotated[Id | None, doc("Only events by or about this device.")] = None
+    device: Annotated[Id | None, doc("Only events by this device, or that name it, its stream or its destination.")] = (
+        None
+    )
     action: Annotated[Text | None, doc("Only this action, such as key.revoke.")] = None
     search: Annotated[Text | None, doc("Only events whose account, device or detail has this.", metavar="TEXT")] = None
 
@@ -113,7 +115,8 @@ FROM (
            AND (%(covers_tenant)s OR project = ANY(%(allowed_projects)s::text[]))
            AND (%(reason)s::text IS NULL OR reason = %(reason)s)
            AND (%(outcome)s::text IS NULL OR outcome = %(outcome)s)
-           AND (%(device)s::text IS NULL OR %(device)s IN (device, detail ->> 'device'))
+           AND (%(device)s::text IS NULL
+                OR %(device)s IN (device, detail ->> 'device', detail ->> 'producer', detail ->> 'destination'))
            AND (%(action)s::text IS NULL OR action = %(action)s)
            AND (%(search)s::text IS NULL OR strpos(concat_ws(' ', account, device, detail), %(search)s) > 0)
            AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
@@ -166,13 +169,18 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
     is_forward, is_platform = request.after is not None, operator.is_local and operator.tenant_filter is None
     if is_platform:  # Other commands without a tenant cover all tenants.
         operator.warnings.add("this is only the platform's log: name a tenant to see its events")
+    covers_tenant = await operator.covers_tenant()
+    if not (covers_tenant or request.project):
+        operator.warnings.add(
+            "the credential lacks some projects, so events without a project, such as enrolments, are hidden"
+        )
     await operator.execute(f"SELECT {SET_PLANS}")
     rows = await operator.fetch(
         _ScannedEvent,
         page_statement(request, _OF_PLATFORM if is_platform else _OF_TENANT),
         request,
         before=MAX_BIGINT if request.before is None else request.before,
-        covers_tenant=await operator.covers_tenant(),
+        covers_tenant=covers_tenant,
         max_scanned=MAX_SCANNED,
     )
     events = [Event(*structs.astuple(row)[: len(Event.__struct_fields__)]) for row in rows if row.matches]

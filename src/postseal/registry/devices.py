@@ -305,7 +305,8 @@ async def withdraw_invitations(operator: Operator, request: DeviceName) -> None:
     if not count:
         raise AdminError(
             Reason.NOT_FOUND,
-            f"device {request.device!r} has no unused code: if the code was used, retire the device or revoke its key",
+            f"device {request.device!r} has no unused code, or only codes with a project that your credential lacks. "
+            "If the code was used, retire the device or revoke its key",
         )
     await operator.audit("device.withdraw", device=request.device, codes=count)
 

@@ -163,7 +163,9 @@ async def revoke_fleet_code(operator: Operator, request: FleetCodeName) -> None:
     """Revoke a fleet code. Devices that have enrolled with it keep working."""
     if not await operator.execute(REVOKE, request):
         raise AdminError(
-            Reason.NOT_FOUND, "there is no such fleet code, or it is revoked already: see `postseal fleet-code list`"
+            Reason.NOT_FOUND,
+            "nothing was revoked: the fleet code is unknown, is revoked already, or has a project that your credential "
+            "lacks. See `postseal fleet-code list`",
         )
     await operator.audit("fleet-code.revoke", fleet=request.fleet)
 
