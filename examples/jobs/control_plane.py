@@ -31,6 +31,8 @@ with (
                     try:
                         commands.send(agent, "job.cancel", {"job": job}, idempotency_key=event.event_id)
                     except Refused as error:  # A retired agent or a full queue must not stop the feed.
+                        if error.reason not in ("not_found", "destination_full"):
+                            raise
                         print(agent, "cannot cancel job", job, error, flush=True)
             elif event.kind == "command-result":
                 print(agent, data["status"], data.get("value") or data.get("text"))

@@ -10,8 +10,9 @@ import json
 import os
 import sqlite3
 import time
+import urllib.error
 import urllib.request
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from nacl.signing import SigningKey
@@ -48,11 +49,11 @@ def call(path, document):
         return json.load(answer)
 
 
-def handle(item):
+def handle(item, keys):
     """Handle a delivery and return its settlement."""
     settlement = {name: item[name] for name in ("project", "sequence", "attempt", "token")}
     try:
-        event = open_envelope(json.dumps(item["envelope"]), read_keys(os.environ["KEYS"]))
+        event = open_envelope(json.dumps(item["envelope"]), keys)
         require_route(event, os.environ["TENANT"], item["project"], os.environ["DEVICE"])
         with closing(sqlite3.connect(os.environ["STORE"])) as store:
             new = store_once(store, event)
@@ -68,11 +69,21 @@ def handle(item):
     return settlement | {"verdict": "delivered"}
 
 
+number = 0
 while True:
-    claim = {"number": time.time_ns() // 1_000_000, "limit": 100, "wait": 30}
+    number = max(number + 1, time.time_ns() // 1_000_000)
     try:
-        if items := call("/v1/deliveries/claim", claim)["items"]:
-            call("/v1/deliveries/settle", {"items": [handle(item) for item in items]})
-    except (OSError, http.client.HTTPException) as error:  # The service offers unsettled deliveries again.
+        read_keys(os.environ["KEYS"])  # Without usable keys, a claim would cost its deliveries an attempt.
+        if items := call("/v1/deliveries/claim", {"number": number, "limit": 100, "wait": 30})["items"]:
+            keys = read_keys(os.environ["KEYS"])
+            call("/v1/deliveries/settle", {"items": [handle(item, keys) for item in items]})
+    except urllib.error.HTTPError as error:
+        problem = {}
+        with error, suppress(OSError, ValueError):  # A proxy's response may not be JSON.
+            problem = json.load(error)
+        number = problem.get("highest", number)  # After `claim_repeated`, for example if the clock was set back.
+        print("retrying after", error, problem.get("detail", ""), flush=True)
+        time.sleep(1 if "highest" in problem else 5)
+    except (OSError, ValueError, http.client.HTTPException) as error:  # The service repeats unsettled deliveries.
         print("retrying after", error, flush=True)
         time.sleep(5)

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -25,6 +25,7 @@ from postseal.consumer import Feed
 from postseal.database.access import Access
 from postseal.device import Device
 from postseal.device.http import HttpClient, Session
+from postseal.wire.identity import generate_credential
 from until import until
 
 pytestmark = pytest.mark.system
@@ -105,6 +106,15 @@ def test_the_page_shows_the_whole_control_plane_in_under_40_lines():
 def test_the_control_plane_keeps_its_table_and_gets_the_answer(deployment: Deployment):
     [documented] = fenced("text")
     until(lambda: documented in (deployment.folder / "control_plane.py.log").read_text())
+
+
+def test_the_control_plane_stops_if_its_sender_credential_is_refused(deployment: Deployment, tmp_path: Path):
+    """Regression: the program skipped every command, and still moved its cursor."""
+    copy = replace(deployment, folder=tmp_path)
+    with copy.start(str(deployment.folder / "control_plane.py"), SENDER=generate_credential().reveal()) as process:
+        assert process.wait(ENDED_S) == 1
+    with closing(sqlite3.connect(tmp_path / "jobs.db")) as jobs:
+        assert jobs.execute("SELECT max(memory_gb) <= 3 FROM jobs").fetchone() == (1,)
 
 
 def test_the_subscriber_prints_each_event_in_its_first_run_only(deployment: Deployment):

@@ -192,7 +192,12 @@ def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
             "TENANT": "acme",
             "DEVICE": device.name,
         }
+        with as_owner(access) as owner:  # An earlier run had a clock that was ahead.
+            owner.execute(
+                "INSERT INTO claim_numbers (tenant, device, keyid, number) SELECT tenant, device, keyid, 9e12 FROM keys"
+            )
         with running([sys.executable, file], environment, tmp_path) as puller:
+            assert "number must be higher" in line_of(puller)
             assert {line_of(puller), line_of(puller)} == {
                 "delivered 1 new",
                 "reject 2 another event has this sequence",
@@ -201,7 +206,8 @@ def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
                 query = "SELECT sequence, state, code FROM settlements ORDER BY sequence"
                 until(lambda: owner.execute(query).rowcount == 2)
                 assert owner.execute(query).fetchall() == [(1, "delivered", None), (2, "dead", "rejected")]
-            (tmp_path / "keys.json").write_text('{"keys": []}')
+            (tmp_path / "new.json").write_text('{"keys": []}')
+            (tmp_path / "new.json").rename(tmp_path / "keys.json")
             ask(f"{url}/v1/projects/apollo/deliveries", sender, wanted, **{"Idempotency-Key": str(uuid4())})
             assert line_of(puller) == "untrusted 3"
     with running([sys.executable, file], environment, tmp_path) as puller:
