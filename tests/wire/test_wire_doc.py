@@ -70,7 +70,7 @@ def test_the_envelope_recipe_sends_a_valid_envelope(tmp_path: Path, sequence: in
     assert body == wrap(envelope.payload, envelope.keyid, envelope.signature)
     assert arguments[-1] == "http://stub.invalid/v1/envelopes"
     assert "@envelope.json" in arguments
-    assert "Authorization: Bearer token" in arguments
+    assert "Bearer" not in str(arguments)  # Other users can see them.
     assert f"Content-Type: {ENVELOPE_MEDIA_TYPE}" in arguments
     assert {path.name for path in tmp_path.iterdir()} == {"common.sh", "key.pem", "envelope.json", "curl-arguments"}
 
@@ -86,7 +86,7 @@ def test_the_enrolment_recipe_creates_a_valid_proof(tmp_path: Path):
     arguments = run("openssl-enrolment", tmp_path, CODE="c0de")
     assert arguments[-1] == "http://stub.invalid/v1/enrolments"
     sent = json.loads((tmp_path / "curl-body").read_bytes())
-    assert set(sent) == {"code", "publicKey", "proof"}
+    assert set(sent) == {"code", "device", "publicKey", "proof"}
     public = unpadded(sent["publicKey"])
     ed25519.check_public_key(public)
     keyid = ed25519.thumbprint(public)
