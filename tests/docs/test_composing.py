@@ -11,7 +11,7 @@ import pytest
 import tables
 from programs import line_of, of_deployment, program, running
 
-from fleet import as_owner
+from fleet import as_owner, issue
 from outgoing import Destination, decision, new_destination
 from postseal.database.access import Access
 from postseal.wire import ed25519
@@ -64,6 +64,7 @@ def test_the_example_uses_its_custom_verifier_keys_scheduler_and_sender(access: 
     file, seeds = program("composing.md", "own.py", tmp_path), [ed25519.generate() for _ in range(3)]
     environment = of_deployment(access, tmp_path) | {
         "PARTNER_CREDENTIAL": CREDENTIAL,
+        "POSTSEAL_CONSOLE_PORT": "0",
         "CLOSED": "globex,initech",
     }
     keyid = ed25519.thumbprint(ed25519.public_key(seeds[1]))
@@ -75,6 +76,8 @@ def test_the_example_uses_its_custom_verifier_keys_scheduler_and_sender(access: 
         address = line_of(service)
         with pytest.raises(urllib.error.HTTPError, match="401"):
             post(address, "of somebody else")
+        with pytest.raises(urllib.error.HTTPError, match="403"):  # The credential is known, but may not send.
+            post(address, issue(access, "acme", None, ["apollo"], "consumer").reveal())
         enqueued = post(address, CREDENTIAL)
         word, subject, delivery, size = line_of(service).split()
         assert (word, subject, delivery) == ("published", url, enqueued["delivery"])
