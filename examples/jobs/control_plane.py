@@ -30,8 +30,8 @@ with (
                 if data["memoryGb"] > LIMIT_GB:  # The key makes a repeat after a crash harmless.
                     try:
                         commands.send(agent, "job.cancel", {"job": job}, idempotency_key=event.event_id)
-                    except Refused as error:  # A retired agent or a full queue must not stop the feed.
-                        if error.reason not in ("not_found", "destination_full"):
+                    except Refused as error:  # A problem with one agent must not stop the feed.
+                        if error.reason not in ("not_found", "destination_full", "idempotency_conflict"):
                             raise
                         print(agent, "cannot cancel job", job, error, flush=True)
             elif event.kind == "command-result":

@@ -23,6 +23,14 @@ class Reports(Base):
     count: Mapped[int] = mapped_column(BigInteger)
 
 
+class Seen(Base):
+    """An event that was counted. The feed can repeat it after a restore of the service."""
+
+    __tablename__ = "seen"
+    agent: Mapped[str] = mapped_column(primary_key=True)
+    event_id: Mapped[str] = mapped_column(primary_key=True)
+
+
 class Cursor(Base):
     """The last event that was counted."""
 
@@ -40,8 +48,9 @@ with Feed(URL, environ["CONSUMER"], project="apollo", kind="job.status", after=p
             cursor = session.scalars(select(Cursor).with_for_update()).one()
             if (cursor.position, cursor.feed_check) != (position, check):
                 raise SystemExit("Another copy of this program has moved the cursor.")
-            reports = session.get(Reports, event.device) or Reports(agent=event.device, count=0)
-            reports.count += 1
-            session.add(reports)
+            if not session.get(Seen, (event.device, event.event_id)):
+                reports = session.get(Reports, event.device) or Reports(agent=event.device, count=0)
+                reports.count += 1
+                session.add_all([reports, Seen(agent=event.device, event_id=event.event_id)])
             position, check = event.position, event.check
             cursor.position, cursor.feed_check = position, check

@@ -63,7 +63,8 @@ def handle(item, keys):
     except Refused as refused:
         print("reject", item["sequence"], refused, flush=True)
         return settlement | {"verdict": "reject"}
-    except sqlite3.OperationalError:
+    except sqlite3.OperationalError as error:
+        print("retry", item["sequence"], error, flush=True)
         return settlement | {"verdict": "retry", "retryAfterS": 30}
     print("delivered", item["sequence"], "new" if new else "duplicate", flush=True)
     return settlement | {"verdict": "delivered"}

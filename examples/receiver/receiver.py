@@ -62,7 +62,9 @@ TYPE = "application/vnd.controlplane.event.v1+json"
 def read_keys(file):
     """The tenant's keys by id, from a JWK Set."""
     with open(file) as opened:
-        found = json.load(opened)["keys"]
+        found = json.load(opened).get("keys")
+    if found is None:
+        raise ValueError(f"{file} is not a JWK Set")
     return {key["kid"]: VerifyKey(base64.urlsafe_b64decode(key["x"] + "=")) for key in found}
 
 
@@ -161,7 +163,8 @@ class Receiver(BaseHTTPRequestHandler):
         except Refused as refused:
             print("400", refused, flush=True)
             return 400
-        except sqlite3.OperationalError:
+        except sqlite3.OperationalError as error:
+            print("503", error, flush=True)
             return 503
         print("204", event["sequence"], event["data"]["kind"], "new" if new else "duplicate", flush=True)
         return 204

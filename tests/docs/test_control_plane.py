@@ -154,6 +154,11 @@ def test_events_count_once_despite_a_kill_and_two_copies(deployment: Deployment,
                 device.sync()
             assert (one.wait(ENDED_S), other.wait(ENDED_S)) == (1, 1)
             assert db.execute("SELECT * FROM feed_cursor").fetchone() == (events[-1].position, "lost")
+        db.execute("UPDATE feed_cursor SET position = 0, feed_check = ''")
+        db.commit()
+        with deployment.start(name, DATABASE_URL=url):
+            until(lambda: db.execute("SELECT FROM feed_cursor WHERE position > %s", [events[-1].position]).rowcount)
+        assert db.execute("SELECT sum(count) FROM reports").fetchone() == (len(events) + 1,)
 
 
 def test_the_readme_sends_reads_and_cancels(deployment: Deployment):
