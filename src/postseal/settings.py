@@ -105,7 +105,9 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     rotation_overlap_hours: Annotated[int, _meta("Default time that a replaced key stays valid", ge=1, le=8760)] = 168
     sweep: Annotated[bool, _meta("Delete expired payloads in `serve`")] = True
     sweep_pause_s: Annotated[float, _meta("Pause between sweep batches of up to 1,000 payloads", ge=0.01, le=60)] = 0.1
-    sweep_grace_hours: Annotated[int, _meta("Time without deletions after a failover or a restore", ge=0, le=720)] = 24
+    sweep_grace_hours: Annotated[
+        int, _meta("Time without deletion or archiving after a failover or a restore", ge=0, le=720)
+    ] = 24
     credential_days: Annotated[int, _meta("Lifetime of a credential", ge=1, le=3650)] = 90
     invitation_minutes: Annotated[int, _meta("Lifetime of an enrolment code", ge=1, le=10_080)] = 60
 

@@ -147,6 +147,7 @@ def test_dry_run_names_an_unfinished_move(on_database: Cli, access: Access, devi
     assert "skips acme: repeat the unfinished `postseal tenant move`" in ran.err
 
 
+@pytest.mark.usefixtures("device")
 def test_sweep_and_archive_explain_the_grace_period(on_database: Cli, access: Access, tmp_path: Path) -> None:
     with as_owner(access) as owner:
         owner.execute("INSERT INTO timelines (timeline, server) VALUES (2, 'the old primary')")

@@ -468,6 +468,20 @@ async def test_a_refused_object_does_not_stop_other_tenants(history: History, s3
     assert re.search(r"/acme/.*AccessDenied.*\n.*/beta/.*is missing", await history.file_violations())
 
 
+async def test_only_a_lasting_error_counts_against_an_object(s3: S3) -> None:
+    bucket = await archive.open_storage(s3.url)
+    for code, kind, advice in (
+        ("KMS.AccessDeniedException", archive.ObjectRefused, "permissions"),
+        ("InvalidObjectState", archive.ObjectRefused, "storage class"),
+        ("KMS.ThrottlingException", StorageError, "later"),
+        ("RequestTimeTooSkewed", StorageError, "clock"),
+    ):
+        s3.fault = lambda _request, code=code: Response(f"<Code>{code}</Code>", 400)
+        with pytest.raises(StorageError, match=advice) as raised:
+            await bucket.has_folder("acme")
+        assert raised.type is kind
+
+
 async def test_a_full_temporary_folder_is_no_violation(history: History, s3: S3) -> None:
     history.url = s3.url
     history.execute(SWEEP)

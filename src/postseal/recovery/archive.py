@@ -64,8 +64,8 @@ ENDPOINT_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,
 MAX_OBJECT_BYTES = 256 << 20  # A full part has about 20 MB.
 REQUEST_TIMEOUT = timedelta(minutes=2)
 MAX_RETRIES = 4
-OBJECT_CODES = ("AccessDenied", "InvalidObjectState", "KMS.Disabled", "KMS.NotFound", "KMS.KMSInvalidState")
-"""Prefixes of the lasting S3 errors that can affect a single object."""
+OBJECT_CODES = re.compile(r"AccessDenied|InvalidObjectState|KMS\.(?!Throttling)")
+"""The lasting S3 errors that can affect a single object."""
 S3_ADVICE = {
     "InvalidObjectState": "Restore the object from its storage class.",
     "KMS.ThrottlingException": "Repeat the command later.",
@@ -208,7 +208,7 @@ class Bucket:
             yield
         except Exception as error:  # noqa: BLE001 - the library also raises built-in exceptions
             problem = _explain(str(error))
-            kind = ObjectRefused if problem.startswith(OBJECT_CODES) else StorageError
+            kind = ObjectRefused if OBJECT_CODES.match(problem) else StorageError
             raise kind(f"Cannot {action} {self.location}/{key}: {problem}") from None
 
 
@@ -293,8 +293,6 @@ async def archive(
     Raises AdminError within `grace_hours` of a failover or a restore, which may have lost a legal hold.
     """
     async with open_cell(access, "") as cell:
-        if suspension := await explain_suspension(cell.connection, grace_hours):
-            raise AdminError(Reason.CONFLICT, suspension)
         existing = "SELECT tenant FROM tenants EXCEPT SELECT tenant FROM fences WHERE state = 'deleted'"
         tenants = [name for (name,) in await cell.query(existing) if only in (None, name)]
         fenced = {name for (name,) in await cell.query("SELECT tenant FROM fences")}
@@ -309,6 +307,9 @@ async def archive(
     for tenant in sorted(set(tenants) - fenced):
         try:
             async with open_cell(access, tenant) as cell:
+                # Each tenant has a new connection, which may follow a failover.
+                if suspension := await explain_suspension(cell.connection, grace_hours):
+                    raise AdminError(Reason.CONFLICT, suspension)
                 await _archive_tenant(cell, storage, before, account, totals)
         except _Protected:
             totals.skipped.append(tenant)
