@@ -233,6 +233,7 @@ def test_a_session_stays_in_its_projects(site: ConsoleSite, tenant: Tenant):
         names_an_object = any(name in page for name in ("pump", "orders", tenant.deliveries[0]))
         assert reply.status == (404 if names_an_object else 200), page
         assert names_an_object or not reply.find(f"apollo|valve|pump|orders|case-7|hold.place|{PRIVATE}"), page
+    assert visitor.get(f"/{tenant.name}/gemini/audit").find("such as enrolments, are hidden")
 
 
 def test_a_session_of_one_project_is_offered_no_operation_of_the_tenant(site: ConsoleSite, tenant: Tenant):

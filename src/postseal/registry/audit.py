@@ -57,9 +57,7 @@ class EventQuery(Request):
     before: Annotated[EventId | None, doc("The last events before this one.", metavar="ID")] = None
     after: Annotated[EventId | None, doc("The first events after this one.", metavar="ID")] = None
     limit: Limit = DEFAULT_LIMIT
-    device: Annotated[Id | None, doc("Only events by this device, or that name it, its stream or its destination.")] = (
-        None
-    )
+    device: Annotated[Id | None, doc("Only events by or about this device, but not its deliveries.")] = None
     action: Annotated[Text | None, doc("Only this action, such as key.revoke.")] = None
     search: Annotated[Text | None, doc("Only events whose account, device or detail has this.", metavar="TEXT")] = None
 
@@ -115,8 +113,7 @@ FROM (
            AND (%(covers_tenant)s OR project = ANY(%(allowed_projects)s::text[]))
            AND (%(reason)s::text IS NULL OR reason = %(reason)s)
            AND (%(outcome)s::text IS NULL OR outcome = %(outcome)s)
-           AND (%(device)s::text IS NULL
-                OR %(device)s IN (device, detail ->> 'device', detail ->> 'producer', detail ->> 'destination'))
+           AND (%(device)s::text IS NULL OR %(device)s IN (device, detail ->> 'device', detail ->> 'producer'))
            AND (%(action)s::text IS NULL OR action = %(action)s)
            AND (%(search)s::text IS NULL OR strpos(concat_ws(' ', account, device, detail), %(search)s) > 0)
            AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
