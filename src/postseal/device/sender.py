@@ -603,7 +603,7 @@ class Sender:
         if (remote := fetch_stream(job.http, self._store, self.project)) is None:
             return None
         if event.sequence <= remote.replay_floor:  # The floor hides gaps.
-            return "it may have arrived, so resend it only with `outbox retry`"
+            return "it may have arrived, so resend it only with `outbox retry`. The last error"
         is_in_gap = any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
         return "it never got through" if is_in_gap or event.sequence > remote.highest else None
 
