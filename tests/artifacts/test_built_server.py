@@ -31,11 +31,16 @@ rm -r /var/lib/postseal/*
 pg_dropcluster --stop 15 main
 pg_createcluster --start 15 main
 """
-# These commands stand in for the outside world: the receiver of alerts and traces, and the loss of the server.
+END_GRACE_PERIOD = """
+echo "UPDATE postseal.timelines SET began_at = began_at - interval '25 hours'" |
+    runuser --login postgres -c 'psql --set ON_ERROR_STOP=1 postseal'
+"""
+# These commands stand in for the outside world: a receiver of alerts and traces, a lost server, and a day that passes.
 AFTER_STEP = {
     "monitor": f"systemd-run python3 -c {shlex.quote(RECEIVER)}",
     "alert": "until grep -s 'firing.*PostsealDown' /run/alerts; do sleep 1; done",
     "update": LOSE_DATA + STEPS["database"],
+    "restore": END_GRACE_PERIOD,
 }
 # Debian's nginx serves the shipped file on another port, with Caddy's certificate.
 START_NGINX = """
