@@ -658,7 +658,7 @@ class Receiver:
             for index, lease in enumerate(leases):
                 try:
                     settlements.append(lease.make_settlement(self._handle_or_release(lease)))
-                except Unreachable:  # The key set cannot be fetched. That must cost the commands no attempt.
+                except Unreachable:  # A failed request for the key set must cost the commands no attempt.
                     settlements += [each.make_settlement("release") for each in leases[index:]]
                     raise
             released = sum(settlement["verdict"] == "release" for _, settlement in settlements)
@@ -692,7 +692,7 @@ class Receiver:
             try:
                 handle_all(leases, settlements)
             except Unreachable:
-                self._settlements.add(settlements)  # The next call sends them.
+                self._settlements.add(settlements)  # The next call sends these settlements.
                 raise
         if not self._call.has_threads:
             self._settle(settlements)

@@ -599,7 +599,7 @@ class Sender:
         return True
 
     def _describe_loss(self, job: Job, event: PendingEvent) -> str | None:
-        """Say what is known about an event that the service may lack. Return None if only the response was lost."""
+        """Return the text for the rejection of an event, or None if only its response was lost."""
         if (remote := fetch_stream(job.http, self._store, self.project)) is None:
             return None
         if event.sequence <= remote.replay_floor:  # The floor hides gaps.

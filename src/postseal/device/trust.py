@@ -71,7 +71,7 @@ class TrustedKeys:
             self._device_keyid, self._keyset, self._fetched_s = identity.keyid, None, -math.inf
 
     def refresh(self) -> None:
-        """Fetch the key set if it is old, or if commands wait for one that the device trusts. Raises Unreachable."""
+        """Fetch the key set if it is old, or sooner if the latest key set was untrusted. Raises Unreachable."""
         self._refresh(KEYSET_RETRY_S if self.are_replaced else KEYSET_MAX_AGE_S)
 
     def follow(self, version: int) -> None:
