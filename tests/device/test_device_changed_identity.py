@@ -18,8 +18,8 @@ from plane import PROJECT, Opened, Plane, beat, send
 from postseal.cli.own_device import _Receiver
 from postseal.device import Device, Event, client, enrolment, repair
 from postseal.device.batches import post_batch
+from postseal.device.dispatch import ReceiveReport
 from postseal.device.home import TENANT_VARIABLE, Home
-from postseal.device.receive import ReceiveReport
 from postseal.device.results import Result, Results
 from postseal.device.sender import settle_duplicates
 from postseal.errors import HomeUnusable, NotEnrolled, Unreachable

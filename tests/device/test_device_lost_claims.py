@@ -24,6 +24,7 @@ from postseal.device import (
     Unreachable,
     background,
     claims,
+    dispatch,
     http,
     receive,
     responses,
@@ -248,7 +249,7 @@ def brisk(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def move_clock(monkeypatch: pytest.MonkeyPatch, passed_s: float) -> None:
     """Move the clock of the device's receiver."""
-    for module in (claims, receive, settlements, system):
+    for module in (claims, dispatch, receive, settlements, system):
         monkeypatch.setattr(module, "uptime_s", lambda: uptime_s() + passed_s)
 
 
@@ -733,7 +734,7 @@ def test_a_command_that_expires_while_the_signing_keys_are_fetched_does_not_star
 ):
     def delay(request: bytes) -> bytes:
         if b"/v1/keyset" in request:
-            monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 25)
+            monkeypatch.setattr(dispatch, "uptime_s", lambda: uptime_s() + 25)
         return forward(plane.url, request)
 
     device.receive(print)

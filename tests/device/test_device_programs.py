@@ -207,7 +207,7 @@ def test_killing_a_program_reaches_nested_groups_and_spares_other_sessions(tmp_p
 
 def test_an_unexpected_error_in_a_programs_thread_fails_the_run(plane: Plane, home: Path):
     plane.deliver("sensor")
-    with receiving(home, script="true", setup="receive.Receiver._record = lambda *_: 1 / 0") as process:
+    with receiving(home, script="true", setup="receive.Dispatcher._record = lambda *_: 1 / 0") as process:
         errors = process.communicate(timeout=WAIT_LIMIT_S)[1]
     assert (process.returncode, "ZeroDivisionError" in errors) == (1, True)
 

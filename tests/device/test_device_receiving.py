@@ -23,6 +23,7 @@ from postseal.device import (
     Reject,
     Unreachable,
     claims,
+    dispatch,
     receive,
     system,
     trust,
@@ -156,7 +157,7 @@ def test_handler_does_not_start_near_lease_expiry(plane: Plane, device: Device, 
     """Another process could claim the delivery before the handler finishes."""
     plane.deliver("sensor", 2)
     passed_s = Settings().lease_s - 4
-    report = device.receive(lambda _event: monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + passed_s))
+    report = device.receive(lambda _event: monkeypatch.setattr(dispatch, "uptime_s", lambda: uptime_s() + passed_s))
     assert (report.handled, report.deferred) == (1, 1)
 
 
@@ -168,10 +169,10 @@ def test_a_single_receive_succeeds_with_slow_handlers(plane: Plane, home: Path, 
 
     def take_long(_args: object, command: Command) -> None:
         handled.append(command.sequence)
-        monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + Settings().lease_s - 4)
+        monkeypatch.setattr(dispatch, "uptime_s", lambda: uptime_s() + Settings().lease_s - 4)
 
     def skip_wait(_seconds: float) -> None:
-        monkeypatch.setattr(receive, "uptime_s", uptime_s)
+        monkeypatch.setattr(dispatch, "uptime_s", uptime_s)
         plane.make_due()
 
     monkeypatch.setattr(own_device, "_print_received", take_long)
@@ -213,7 +214,7 @@ def test_handler_does_not_start_after_the_commands_expiry(
 
     def take_long(command: Command) -> None:
         seen.append(command.sequence)
-        monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 25)
+        monkeypatch.setattr(dispatch, "uptime_s", lambda: uptime_s() + 25)
 
     if is_lost:
         request = {"number": 1, "token": str(uuid4())}
@@ -244,7 +245,7 @@ def test_slow_handler_loses_no_deliveries(plane: Plane, device: Device, monkeypa
         nonlocal handling_s
         handling_s += Settings().lease_s
 
-    monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + handling_s)
+    monkeypatch.setattr(dispatch, "uptime_s", lambda: uptime_s() + handling_s)
     plane.deliver("sensor", 10)
     for _ in range(10):
         plane.make_due()

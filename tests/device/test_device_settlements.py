@@ -12,7 +12,7 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, set_url
 
-from postseal.device import Command, Device, Unreachable, background, claims, http, receive, settlements
+from postseal.device import Command, Device, Unreachable, background, claims, dispatch, http, receive, settlements
 from postseal.device.system import uptime_s
 from until import WAIT_LIMIT_S
 
@@ -105,7 +105,7 @@ def test_a_full_disk_does_not_hide_why_a_settlement_failed(plane: Plane, home: P
 def test_single_runs_give_up_a_blocked_settlement(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
     """Claims leave out the project of a late settlement, and no run claims before it has tried to settle."""
     fail_to_settle(plane, home)
-    for module in (claims, receive, settlements):
+    for module in (claims, dispatch, receive, settlements):
         monkeypatch.setattr(module, "uptime_s", lambda: uptime_s() + 100)
     plane.make_due()
     for _ in range(2):
@@ -146,7 +146,7 @@ def test_a_settlement_that_was_given_up_promises_no_retry(
 ):
     plane.deliver("sensor")
     for ahead_s in (0, 100, 100):  # The last run follows a claim that worked after the end of the lease.
-        for module in (claims, receive, settlements):
+        for module in (claims, dispatch, receive, settlements):
             monkeypatch.setattr(module, "uptime_s", lambda ahead_s=ahead_s: uptime_s() + ahead_s)
         with Device(home) as run, refusing(plane, run, "502 No"), pytest.raises(Unreachable, match="cannot be settled"):
             run.receive(print)

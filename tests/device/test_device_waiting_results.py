@@ -158,9 +158,9 @@ def test_each_running_handler_needs_room_for_its_result(
     receiver = device._workers.receiver
     assert device.receive(echo).handled == 1
     receiver._call.threads |= {"apollo": 0, "gemini": 0}
-    assert receiver._has_room()
+    assert receiver._dispatcher._has_room(receiver._call)
     receiver._call.threads["mercury"] = 0
-    assert not receiver._has_room()
+    assert not receiver._dispatcher._has_room(receiver._call)
 
 
 @pytest.mark.usefixtures("unordered", "shared_claim")

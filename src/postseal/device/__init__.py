@@ -2,9 +2,9 @@
 
 from postseal.device.client import Device
 from postseal.device.commands import Command, Reject
+from postseal.device.dispatch import ReceiveReport
 from postseal.device.events import Event, Sent
 from postseal.device.home import Condition
-from postseal.device.receive import ReceiveReport
 from postseal.device.sender import SyncReport
 from postseal.device.status import Status
 from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Unreachable

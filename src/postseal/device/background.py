@@ -9,11 +9,11 @@ from typing import Final
 
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Command, Handlers, dispatch
+from postseal.device.dispatch import ReceiveReport
 from postseal.device.home import HomeReplaced
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import is_waiting_for_keyring, read_identity
 from postseal.device.outbox import Outbox
-from postseal.device.receive import ReceiveReport
 from postseal.device.store import Store
 from postseal.device.system import forward_exit, is_interruption, start_timer
 from postseal.device.workers import Workers, log_internal

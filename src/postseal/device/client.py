@@ -17,6 +17,7 @@ from weakref import finalize
 from postseal.device import background, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Handlers
+from postseal.device.dispatch import ReceiveReport
 from postseal.device.events import Event, Sent
 from postseal.device.home import (
     TENANT_VARIABLE,
@@ -36,7 +37,6 @@ from postseal.device.identity import (
 )
 from postseal.device.logs import log
 from postseal.device.outbox import MAX_PENDING, Outbox
-from postseal.device.receive import ReceiveReport
 from postseal.device.report import read_version
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import Results

@@ -1,8 +1,4 @@
-"""Receiving commands: claim, verify, skip duplicates, run the handler, record the result, settle.
-
-The handler sees a command again only if the process crashes before the result is on disk. Duplicates are detected by
-idempotency key and content, because a restored service can reuse a sequence, or sign a command again. One process
-receives at a time.
+"""Receiving commands: claim them, pass each to `dispatch`, and settle them. One process receives at a time.
 
 A connected device handles each project's commands in a thread of their own. While that thread runs, claims skip the
 project, which keeps its commands in order and leaves their attempts unused. That thread also downloads the commands
@@ -26,30 +22,28 @@ from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty
-from typing import Any, Final, cast
+from typing import Final, cast
 
-from postseal import tracing
-from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delay, Delivery, Download
-from postseal.device.commands import Command, Handlers, HandlerUnusable, fingerprint, result_event, run_handler
+from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delay, Download
+from postseal.device.commands import Handlers
 from postseal.device.connection import TimedOut
+from postseal.device.dispatch import Dispatcher, Handling, Lease, ReceiveReport
 from postseal.device.failover import MAX_ADDRESSES
-from postseal.device.failures import RETRY_OVERDUE_S, Failures
-from postseal.device.handling import CANCEL_ADVICE, Attempt, Watcher, end_overdue_orphan
-from postseal.device.home import Condition, FileLock, Home, IdentityChanged
+from postseal.device.failures import RETRY_OVERDUE_S
+from postseal.device.handling import CANCEL_ADVICE, Attempt, end_overdue_orphan
+from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import KEYRING_ADVICE, Renewer, is_waiting_for_keyring, read_identity
-from postseal.device.logs import log
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import LONGEST_PAUSE_S
-from postseal.device.results import Result, Results, ResultsUnreadable, find_stored_result, prune_received
-from postseal.device.sender import explain_blocked, fetch_stream
+from postseal.device.results import Results, prune_received
+from postseal.device.sender import fetch_stream
 from postseal.device.settlements import Settlement, Settlements
 from postseal.device.store import Store
 from postseal.device.sync import name_projects
 from postseal.device.system import is_interruption, start_timer, uptime_s
 from postseal.device.trust import TrustedKeys
-from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
-from postseal.wire.payload import OUTBOX_RETRY
+from postseal.errors import RETRIES, DeviceError, Reason, RequestLost, Unreachable
 
 MAX_CLAIM_SIZE: Final = 20
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
@@ -73,72 +67,22 @@ _Ended = tuple[str, Claim | None]  # A thread's project, and the claim that it h
 
 
 @dataclass(slots=True)
-class ReceiveReport:
-    """The result of one call, in numbers of commands. The service offers deferred commands again."""
-
-    handled: int = 0
-    duplicates: int = 0
-    deferred: int = 0
-    rejected: int = 0
-    released: int = 0  # The deferred commands that did not start, usually because an earlier handler was slow.
-    # The projects whose results still need an upload.
-    projects: set[str] = field(default_factory=set[str], compare=False, repr=False)
-    # By project and sequence, whether the latest attempt has failed. Successful first attempts are left out.
-    has_failed: dict[Any, bool] = field(default_factory=dict[Any, bool], compare=False, repr=False)
-
-    @property
-    def claimed(self) -> int:
-        """The total."""
-        return self.handled + self.duplicates + self.deferred + self.rejected
-
-
-@dataclass(frozen=True, slots=True)
-class _Lease:
-    """A delivery with its deadlines, by `uptime_s`."""
-
-    delivery: Delivery
-    last_start_s: float  # The delivery's expiry also limits this.
-    ends_s: float
-    duration_s: float
-
-    @property
-    def is_late(self) -> bool:
-        return uptime_s() > self.last_start_s
-
-    def make_settlement(self, verdict: str) -> Settlement:
-        fence = {name: getattr(self.delivery, name) for name in ("project", "sequence", "attempt", "token")}
-        return self.ends_s, {**fence, "verdict": verdict}
-
-
-@dataclass(slots=True)
-class _Call:
+class _Call(Handling):
     """The state of one call that holds the `receiving` lock. The projects' threads share it."""
 
-    handler: Handlers | None = None
-    report: ReceiveReport = field(default_factory=ReceiveReport)
     has_threads: bool = False
     thread_id: int | None = None  # Of the calling thread, until the call ends.
-    has_ended_in_handler: bool = False  # An exception such as SystemExit has left a handler, and ends the call.
     upload: Callable[[], object] | None = None  # Sends the stored results.
     finishes_claim: bool = False  # `stop` ends the waits, but the commands that have arrived are still handled.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
-    threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
-    # The lambdas look up the classes late, because gevent may replace them after this import.
+    # The lambda looks up the class late, because gevent may replace it after this import.
     ended: "queue.SimpleQueue[_Ended]" = field(default_factory=lambda: queue.SimpleQueue())  # noqa: PLW0108
     errors: dict[str, Unreachable] = field(default_factory=dict[str, Unreachable])  # Without threads, by project.
-    # Guards the waiting results.
-    lock: threading.Lock = field(default_factory=lambda: threading.Lock())  # noqa: PLW0108
-
-
-def full_of_results_condition(projects: set[str]) -> Condition:
-    """Explain why the commands of `Outbox.projects_full_of_results` wait."""
-    text = f"commands of {name_projects(projects)} wait, because the disk has no room for more pending results"
-    return Condition("commands", OutboxFull.code, text, "Let the device upload the results, or free some space.")
 
 
 class Receiver:
@@ -154,14 +98,14 @@ class Receiver:
         self._home, self._store, self._http, self._claims = home, store, http, Claims(http, renewer)
         self._conditions, self._keys = home.conditions, TrustedKeys(store, http, home.conditions)
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
-        self._full_projects = set[str]()
         self._disabled, self._is_retired = set[str](), False  # According to the latest claim.
         self._checked_projects, self._check_left_s = set[str](), CHECK_WAIT_S
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self.delay = Delay(home.conditions)
         self._settlements = Settlements(self._claims, http, home.settlements)
-        self._call, self._watcher, self._failures = _Call(), Watcher(home), Failures(home.conditions)
+        self._call, self._dispatcher = _Call(), Dispatcher(home, store, outbox, results, self._keys)
+        self._watcher, self._failures = self._dispatcher.watcher, self._dispatcher.failures
 
     @property
     def is_handling(self) -> bool:
@@ -206,7 +150,12 @@ class Receiver:
         ):
             if is_locked:
                 self._call = _Call(
-                    handler, report, in_threads, threading.get_ident(), upload=upload, finishes_claim=finishes_claim
+                    handler,
+                    report,
+                    has_threads=in_threads,
+                    thread_id=threading.get_ident(),
+                    upload=upload,
+                    finishes_claim=finishes_claim,
                 )
                 self._claims.stop = stop
                 self._run_call(wait_s, is_short_poll=is_short_poll)
@@ -320,7 +269,7 @@ class Receiver:
         for count in range(MAX_CLAIMS):
             if self._claims.stop.is_set():
                 return
-            self._require_room()
+            self._dispatcher.require_room(self._call)
             self._keys.refresh()
             if self._settlements.unconfirmed:
                 self._settle([])
@@ -388,34 +337,6 @@ class Receiver:
         # A wait of one second cannot shrink further, so then only another address can help.
         return not count and (wait_s != 1 or self._http.session.last_response.address != address)
 
-    def _require_room(self) -> None:
-        """Raise unless the result of another command can be stored."""
-        try:
-            self._store.require_writable()
-        except (OutboxFull, HomeUnusable):
-            with self._call.lock:
-                if not self._results.is_writable():
-                    raise  # A command that cannot be recorded could run again.
-        if not self._has_room():
-            if not self._results.waiting():
-                problem = f"{self._home.results} cannot be allocated, so a command could run twice"
-                raise OutboxFull(problem, "Free some space, and check that this account can write the file.")
-            problem = f"commands wait, because {self._home.results} cannot take another result"
-            if cause := self._conditions.logged.get("results"):  # A full disk keeps the cause out of the status.
-                raise OutboxFull(f"{problem} ({cause.text})", cause.advice)
-            raise OutboxFull(problem, "Free some space, so that the outbox can take the waiting results.")
-
-    def _record(self, delivery: Delivery, result: Result) -> str:
-        """Store a result and return its verdict. If the disk does not record the result, the verdict is `retry`."""
-        with self._call.lock:
-            is_stored = self._results.store(result)
-        self._failures.clear(delivery)
-        return ("reject" if result.is_rejected else "delivered") if is_stored else "retry"
-
-    def _has_room(self) -> bool:
-        with self._call.lock:
-            return self._results.has_room(max(1, len(self._call.threads)))
-
     def _claim(self, wait_s: int) -> Claim | None:
         call = self._call
         if call.upload and (
@@ -426,7 +347,7 @@ class Receiver:
         if self._watcher.crashed_projects:
             self._claims.size = 1  # A command that kills the process must not use up others' attempts.
         skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
-        orphaned, full = self._find_orphans(), self._find_full_projects()
+        orphaned, full = self._find_orphans(), self._dispatcher.find_full_projects()
         wait_s = min(wait_s, FULL_WAIT_S) if full else wait_s
         if call.threads:
             wait_s = 0  # A thread's project gets its next command only from a new claim.
@@ -435,7 +356,7 @@ class Receiver:
             wait_s = min(wait_s, math.ceil(max(BUSY_POLL_S, retry_s - time.monotonic())))
         skipped.update(orphaned, call.threads, call.postponed, self._left_to_application, self._find_waiting_projects())
         skipped.update(self._claims.downloads.copy(), self._settlements.find_late_projects())
-        skipped.update(full, self._find_conflicts())
+        skipped.update(full, self._dispatcher.find_conflicts())
         if self._keys.are_replaced:  # Every command would fail verification and lose an attempt.
             skipped.update(self._list_projects())
         projects, streams = {"skip": sorted(skipped)}, self._outbox.streams()
@@ -513,25 +434,7 @@ class Receiver:
                 self._conditions.clear(subject)
         return orphaned
 
-    def _find_full_projects(self) -> set[str]:
-        """Return the projects whose commands wait for the upload of results, and log each new one."""
-        earlier, self._full_projects = self._full_projects, self._outbox.projects_full_of_results()
-        if new := self._full_projects - earlier:
-            log.warning("%s", full_of_results_condition(new))
-        return self._full_projects
-
-    def _find_conflicts(self) -> set[str]:
-        """Report and return the projects with a sequence conflict, whose results this device cannot send.
-
-        Their commands wait at the service, because another copy of the device may be able to answer them.
-        """
-        conflicts = {each.project for each in self._outbox.streams() if each.blocked == Reason.SEQUENCE_CONFLICT}
-        for project in sorted(conflicts):  # A process that only receives runs no sync that would report them.
-            problem, advice = explain_blocked(project, Reason.SEQUENCE_CONFLICT)
-            self._conditions.report(f"project {project}", Reason.SEQUENCE_CONFLICT, problem, advice)
-        return conflicts
-
-    def _check_streams(self, leases: list[_Lease]) -> None:
+    def _check_streams(self, leases: list[Lease]) -> None:
         """Look for a sequence conflict before a project's first command, because a single call syncs only afterwards.
 
         The commands run if a check fails or is slow, and no further check follows.
@@ -621,7 +524,7 @@ class Receiver:
         advice = f"The device tries again {retry}. {advice} {CANCEL_ADVICE}"
         self._failures.report(attempt, code, problem, advice)
 
-    def _secure_leases(self, claim: Claim) -> list[_Lease]:
+    def _secure_leases(self, claim: Claim) -> list[Lease]:
         """Return the claim's leases, renewed if the download or a suspension has used them up.
 
         A lease that is not renewed stays late, because its command may have been cancelled or replaced meanwhile.
@@ -636,11 +539,11 @@ class Receiver:
                 problem = f"a command arrives too late to start within its lease of {latest.lease_s:.0f} s"
                 advice = "Use a faster link, or ask the service's operator to raise lease_s or cancel the command."
                 self._failures.report(claim.items[0], "link_too_slow", problem, advice)
-        leases: list[_Lease] = []
+        leases: list[Lease] = []
         for item in claim.items:
             grant = latest if Attempt(item.delivery, item.project, item.attempt) in latest.omitted else claim
             last_start_s = min(grant.last_start_s, claim.sent_s + item.expires_in_s)
-            leases.append(_Lease(item, last_start_s, grant.sent_s + grant.lease_s, grant.lease_s))
+            leases.append(Lease(item, last_start_s, grant.sent_s + grant.lease_s, grant.lease_s))
         return leases
 
     def _must_release(self) -> bool:
@@ -653,11 +556,12 @@ class Receiver:
         report.projects.update(delivery.project for delivery in claim.items)
         self._check_streams(leases)
 
-        def handle_all(leases: list[_Lease], settlements: list[Settlement]) -> None:
+        def handle_all(leases: list[Lease], settlements: list[Settlement]) -> None:
             nonlocal has_started
             for index, lease in enumerate(leases):
                 try:
-                    settlements.append(lease.make_settlement(self._handle_or_release(lease)))
+                    verdict = "release" if self._must_release() else self._dispatcher.dispatch(self._call, lease)
+                    settlements.append(lease.make_settlement(verdict))
                 except Unreachable:  # A failed request for the key set must cost the commands no attempt.
                     settlements += [each.make_settlement("release") for each in leases[index:]]
                     raise
@@ -674,7 +578,7 @@ class Receiver:
             self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
             prune_received(self._store)
 
-        def handle_in_thread(leases: list[_Lease]) -> None:
+        def handle_in_thread(leases: list[Lease]) -> None:
             settlements: list[Settlement] = []
             try:
                 handle_all(leases, settlements)
@@ -741,7 +645,7 @@ class Receiver:
                 finally:
                     self._call.ended.put((project, downloaded))
 
-        with self._call.lock:  # `_has_room` must count the new thread.
+        with self._call.lock:  # The dispatcher must reserve room for the new thread's result.
             if project in self._call.threads:
                 return None
             is_retry = project in self._retries
@@ -775,83 +679,3 @@ class Receiver:
         """Report a failure with its highest attempt, which determines when the service repeats the commands."""
         attempt = max(cast("int", item["attempt"]) for _, item in self._settlements.unconfirmed[project])
         return self._conditions.watch(f"settling in {project}", self._claims.stop, attempt=attempt)
-
-    def _handle_or_release(self, lease: _Lease) -> str:
-        """Return the verdict of `_handle`, or `release` if the command cannot start now. Raises Unreachable."""
-        delivery, verdict = lease.delivery, "release"
-        with suppress(ResultsUnreadable):  # The handler has not started. The next claim checks again.
-            if not self._must_release() and not lease.is_late and self._has_room():
-                span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
-                with self._watcher.watch(delivery, lease.duration_s), span:
-                    verdict = self._handle(lease)
-                    error = None if verdict in ("delivered", "release") else verdict
-                    tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
-        if verdict != "release":
-            self._watcher.clear_crash(delivery, is_ordered=delivery.ordered)
-        return verdict
-
-    def _handle(self, lease: _Lease) -> str:
-        """Process one delivery and return its verdict."""
-        delivery, handler, report = lease.delivery, self._call.handler, self._call.report
-        if delivery.project in self._find_conflicts():
-            return "release"  # The conflict was found after the claim began.
-        try:
-            command = self._keys.verify(delivery)
-        except Refused as refused:
-            return self._refuse(delivery, refused, report)
-        identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
-        with self._call.lock:
-            waiting = [result.event.data for result in self._results.waiting() if result.fingerprint == digest]
-        earlier = waiting[0] if waiting else find_stored_result(self._store, command, digest)
-        if earlier is not None:
-            report.duplicates += 1
-            # Store the result again, because a restored service may lack it. Any other service keeps the first one.
-            return self._record(delivery, Result(command.sequence, identity, digest, result_event(command, earlier)))
-        if command.kind == OUTBOX_RETRY:
-            handler = self._retry_rejected
-        elif command.project in self._find_full_projects():  # One claim can have many commands.
-            return "release"
-        if handler is None or lease.is_late:  # The verification may have waited for the key set.
-            return "release"
-        try:
-            result = Result(command.sequence, identity, digest, run_handler(handler, command))
-        except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
-            log.exception("command %s failed and will be retried", command.id)
-            if isinstance(error, HomeUnusable | HandlerUnusable):
-                self._failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
-            else:
-                problem = f"the application's handler fails ({type(error).__name__})"
-                advice = "Unless the command has ended since, the service retries it. See the application's log."
-                self._failures.report(delivery, "handler_failed", problem, advice)
-            report.deferred += 1
-            return "retry"
-        except BaseException:
-            self._call.has_ended_in_handler = True
-            raise
-        verdict = self._record(delivery, result)
-        report.rejected += result.is_rejected
-        report.handled += not result.is_rejected
-        return verdict
-
-    def _refuse(self, delivery: Delivery, refused: Refused, report: ReceiveReport) -> str:
-        """Return the verdict for a delivery that failed verification."""
-        log.warning("command %s failed verification: %s", delivery.delivery, refused)
-        if refused.reason is Reason.KEY_UNKNOWN:
-            if self._keys.are_replaced:  # The command is not at fault. No claim leases it until the keys are trusted.
-                return "release"
-            if not self._conditions.get("signing keys"):  # That condition has the better advice.
-                problem = "a command is signed by a key that this device does not trust"
-                advice = "If the key was revoked, ask an operator to cancel the command and send it again."
-                self._failures.report(delivery, "delivery_untrusted", problem, advice)
-            report.deferred += 1  # A later key set may include the key.
-            return "untrusted"
-        advice = "Look for a proxy that changes responses. If the command is dead, ask an operator to redrive it."
-        self._failures.report(delivery, "delivery_invalid", f"a command fails verification ({refused.reason})", advice)
-        if delivery.attempt == 1:  # A proxy may have damaged the envelope.
-            report.deferred += 1
-            return "retry"
-        report.rejected += 1
-        return "invalid"
-
-    def _retry_rejected(self, command: Command) -> dict[str, int]:
-        return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}

@@ -14,6 +14,7 @@ import msgspec
 from postseal.device import system
 from postseal.device.claims import DELAY_SHOWN_S
 from postseal.device.database import disk_full
+from postseal.device.dispatch import full_of_results_condition
 from postseal.device.handling import check_handlers
 from postseal.device.home import (
     INODE_ADVICE,
@@ -28,7 +29,6 @@ from postseal.device.home import (
 from postseal.device.http import NEW_CODE
 from postseal.device.identity import REFUSALS, Identity, KeyStore, read_identity
 from postseal.device.outbox import Outbox, Stream
-from postseal.device.receive import full_of_results_condition
 from postseal.device.repair import past_repairs
 from postseal.device.report import read_saved_state
 from postseal.device.results import WAITING

@@ -1,0 +1,222 @@
+"""Handling one claimed delivery: verify it, skip a duplicate, run the handler, record the result.
+
+The handler sees a command again only if the process crashes before the result is on disk. Duplicates are detected by
+idempotency key and content, because a restored service can reuse a sequence, or sign a command again.
+"""
+
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from postseal import tracing
+from postseal.device.claims import Delivery
+from postseal.device.commands import Command, Handlers, HandlerUnusable, fingerprint, result_event, run_handler
+from postseal.device.failures import Failures
+from postseal.device.handling import Watcher
+from postseal.device.home import Condition, Home
+from postseal.device.logs import log
+from postseal.device.outbox import Outbox
+from postseal.device.results import Result, Results, ResultsUnreadable, find_stored_result
+from postseal.device.sender import explain_blocked
+from postseal.device.settlements import Settlement
+from postseal.device.store import Store
+from postseal.device.sync import name_projects
+from postseal.device.system import uptime_s
+from postseal.device.trust import TrustedKeys
+from postseal.errors import HomeUnusable, OutboxFull, Reason, Refused
+from postseal.wire.payload import OUTBOX_RETRY
+
+
+@dataclass(slots=True)
+class ReceiveReport:
+    """The result of one call, in numbers of commands. The service offers deferred commands again."""
+
+    handled: int = 0
+    duplicates: int = 0
+    deferred: int = 0
+    rejected: int = 0
+    released: int = 0  # The deferred commands that did not start, usually because an earlier handler was slow.
+    # The projects whose results still need an upload.
+    projects: set[str] = field(default_factory=set[str], compare=False, repr=False)
+    # By project and sequence, whether the latest attempt has failed. Successful first attempts are left out.
+    has_failed: dict[Any, bool] = field(default_factory=dict[Any, bool], compare=False, repr=False)
+
+    @property
+    def claimed(self) -> int:
+        """The total."""
+        return self.handled + self.duplicates + self.deferred + self.rejected
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """A delivery with its deadlines, by `uptime_s`."""
+
+    delivery: Delivery
+    last_start_s: float  # The delivery's expiry also limits this.
+    ends_s: float
+    duration_s: float
+
+    @property
+    def is_late(self) -> bool:
+        """Whether it is too late to start the handler."""
+        return uptime_s() > self.last_start_s
+
+    def make_settlement(self, verdict: str) -> Settlement:
+        """Return the settlement that reports `verdict` for this lease."""
+        fence = {name: getattr(self.delivery, name) for name in ("project", "sequence", "attempt", "token")}
+        return self.ends_s, {**fence, "verdict": verdict}
+
+
+@dataclass(slots=True)
+class Handling:
+    """The state that the handlers of one `receive` call share."""
+
+    handler: Handlers | None = None
+    report: ReceiveReport = field(default_factory=ReceiveReport)
+    has_ended_in_handler: bool = False  # An exception such as SystemExit has left a handler, and ends the call.
+    threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
+    # Guards the waiting results. The lambda looks up the class late, because gevent may replace it after this import.
+    lock: threading.Lock = field(default_factory=lambda: threading.Lock())  # noqa: PLW0108
+
+
+def full_of_results_condition(projects: set[str]) -> Condition:
+    """Explain why the commands of `Outbox.projects_full_of_results` wait."""
+    text = f"commands of {name_projects(projects)} wait, because the disk has no room for more pending results"
+    return Condition("commands", OutboxFull.code, text, "Let the device upload the results, or free some space.")
+
+
+class Dispatcher:
+    """Turns a device's leased deliveries into verdicts. The caller holds the `receiving` lock."""
+
+    def __init__(self, home: Home, store: Store, outbox: Outbox, results: Results, keys: TrustedKeys) -> None:
+        self._home, self._store, self._outbox, self._results, self._keys = home, store, outbox, results, keys
+        self._conditions, self._full_projects = home.conditions, set[str]()
+        self.watcher, self.failures = Watcher(home), Failures(home.conditions)
+
+    def dispatch(self, call: Handling, lease: Lease) -> str:
+        """Handle a delivery and return its verdict, which is `release` if it cannot start now. Raises Unreachable."""
+        delivery, verdict = lease.delivery, "release"
+        with suppress(ResultsUnreadable):  # The handler has not started. The next claim checks again.
+            if not lease.is_late and self._has_room(call):
+                span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
+                with self.watcher.watch(delivery, lease.duration_s), span:
+                    verdict = self._handle(call, lease)
+                    error = None if verdict in ("delivered", "release") else verdict
+                    tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
+        if verdict != "release":
+            self.watcher.clear_crash(delivery, is_ordered=delivery.ordered)
+        return verdict
+
+    def _handle(self, call: Handling, lease: Lease) -> str:
+        delivery, handler, report = lease.delivery, call.handler, call.report
+        if delivery.project in self.find_conflicts():
+            return "release"  # The conflict was found after the claim began.
+        try:
+            command = self._keys.verify(delivery)
+        except Refused as refused:
+            return self._refuse(delivery, refused, report)
+        identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
+        with call.lock:
+            waiting = [result.event.data for result in self._results.waiting() if result.fingerprint == digest]
+        earlier = waiting[0] if waiting else find_stored_result(self._store, command, digest)
+        if earlier is not None:
+            report.duplicates += 1
+            # Store the result again, because a restored service may lack it. Any other service keeps the first one.
+            return self._record(
+                call, delivery, Result(command.sequence, identity, digest, result_event(command, earlier))
+            )
+        if command.kind == OUTBOX_RETRY:
+            handler = self._retry_rejected
+        elif command.project in self.find_full_projects():  # One claim can have many commands.
+            return "release"
+        if handler is None or lease.is_late:  # The verification may have waited for the key set.
+            return "release"
+        try:
+            result = Result(command.sequence, identity, digest, run_handler(handler, command))
+        except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
+            log.exception("command %s failed and will be retried", command.id)
+            if isinstance(error, HomeUnusable | HandlerUnusable):
+                self.failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
+            else:
+                problem = f"the application's handler fails ({type(error).__name__})"
+                advice = "Unless the command has ended since, the service retries it. See the application's log."
+                self.failures.report(delivery, "handler_failed", problem, advice)
+            report.deferred += 1
+            return "retry"
+        except BaseException:
+            call.has_ended_in_handler = True
+            raise
+        verdict = self._record(call, delivery, result)
+        report.rejected += result.is_rejected
+        report.handled += not result.is_rejected
+        return verdict
+
+    def _refuse(self, delivery: Delivery, refused: Refused, report: ReceiveReport) -> str:
+        """Return the verdict for a delivery that failed verification."""
+        log.warning("command %s failed verification: %s", delivery.delivery, refused)
+        if refused.reason is Reason.KEY_UNKNOWN:
+            if self._keys.are_replaced:  # The command is not at fault. No claim leases it until the keys are trusted.
+                return "release"
+            if not self._conditions.get("signing keys"):  # That condition has the better advice.
+                problem = "a command is signed by a key that this device does not trust"
+                advice = "If the key was revoked, ask an operator to cancel the command and send it again."
+                self.failures.report(delivery, "delivery_untrusted", problem, advice)
+            report.deferred += 1  # A later key set may include the key.
+            return "untrusted"
+        advice = "Look for a proxy that changes responses. If the command is dead, ask an operator to redrive it."
+        self.failures.report(delivery, "delivery_invalid", f"a command fails verification ({refused.reason})", advice)
+        if delivery.attempt == 1:  # A proxy may have damaged the envelope.
+            report.deferred += 1
+            return "retry"
+        report.rejected += 1
+        return "invalid"
+
+    def _record(self, call: Handling, delivery: Delivery, result: Result) -> str:
+        """Store a result and return its verdict. If the disk does not record the result, the verdict is `retry`."""
+        with call.lock:
+            is_stored = self._results.store(result)
+        self.failures.clear(delivery)
+        return ("reject" if result.is_rejected else "delivered") if is_stored else "retry"
+
+    def _retry_rejected(self, command: Command) -> dict[str, int]:
+        return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}
+
+    def require_room(self, call: Handling) -> None:
+        """Raise unless the result of another command can be stored."""
+        try:
+            self._store.require_writable()
+        except (OutboxFull, HomeUnusable):
+            with call.lock:
+                if not self._results.is_writable():
+                    raise  # A command that cannot be recorded could run again.
+        if not self._has_room(call):
+            if not self._results.waiting():
+                problem = f"{self._home.results} cannot be allocated, so a command could run twice"
+                raise OutboxFull(problem, "Free some space, and check that this account can write the file.")
+            problem = f"commands wait, because {self._home.results} cannot take another result"
+            if cause := self._conditions.logged.get("results"):  # A full disk keeps the cause out of the status.
+                raise OutboxFull(f"{problem} ({cause.text})", cause.advice)
+            raise OutboxFull(problem, "Free some space, so that the outbox can take the waiting results.")
+
+    def _has_room(self, call: Handling) -> bool:
+        with call.lock:
+            return self._results.has_room(max(1, len(call.threads)))
+
+    def find_full_projects(self) -> set[str]:
+        """Return the projects whose commands wait for the upload of results, and log each new one."""
+        earlier, self._full_projects = self._full_projects, self._outbox.projects_full_of_results()
+        if new := self._full_projects - earlier:
+            log.warning("%s", full_of_results_condition(new))
+        return self._full_projects
+
+    def find_conflicts(self) -> set[str]:
+        """Report and return the projects with a sequence conflict, whose results this device cannot send.
+
+        Their commands wait at the service, because another copy of the device may be able to answer them.
+        """
+        conflicts = {each.project for each in self._outbox.streams() if each.blocked == Reason.SEQUENCE_CONFLICT}
+        for project in sorted(conflicts):  # A process that only receives runs no sync that would report them.
+            problem, advice = explain_blocked(project, Reason.SEQUENCE_CONFLICT)
+            self._conditions.report(f"project {project}", Reason.SEQUENCE_CONFLICT, problem, advice)
+        return conflicts
