@@ -163,8 +163,9 @@ async def test_a_legal_hold_keeps_expired_payloads_readable(service: Service, de
         ("UPDATE tenants SET went_back_at = now()", True),
         ("UPDATE timelines SET began_at = now() - interval '25 hours'", False),
         ("UPDATE timelines SET began_at = now() + interval '1 year'", False),
+        ("UPDATE timelines SET began_at = now() + interval '1 year'; UPDATE tenants SET went_back_at = now()", True),
     ],
-    ids=["recent", "not recorded yet", "in an earlier cell", "old", "clock was ahead"],
+    ids=["recent", "not recorded yet", "in an earlier cell", "old", "clock was ahead", "moved here after that"],
 )
 async def test_deletion_waits_after_a_failover(
     device: Device, access: Access, change: LiteralString, *, is_suspended: bool

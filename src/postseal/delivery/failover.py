@@ -123,10 +123,13 @@ async def last_rollback(connection: Connection) -> datetime | None:
 
 
 # A tenant that was restored in another cell brings the time of that restore with it.
-# A time from a clock that was ahead would hide every later restore.
+# The time nearest to the present counts, because a time from a clock that was ahead would hide every later restore.
 LATEST_LOSS: LiteralString = """
-SELECT greatest(%s::timestamptz, max(went_back_at)) FROM tenants
-WHERE went_back_at <= now() AND tenant NOT IN (SELECT tenant FROM fences)
+SELECT at FROM (
+    SELECT max(went_back_at) FROM tenants WHERE went_back_at <= now() AND tenant NOT IN (SELECT tenant FROM fences)
+    UNION ALL SELECT %s::timestamptz
+) AS losses (at)
+ORDER BY abs(date_part('epoch', at) - date_part('epoch', now())) LIMIT 1
 """
 
 
