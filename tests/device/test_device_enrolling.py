@@ -19,7 +19,7 @@ from postseal.device.http import THROTTLED_REPEATS, HttpClient, Session
 from postseal.device.identity import read_identity
 from postseal.device.report import Reporter
 from postseal.device.responses import Response
-from postseal.errors import Busy, Reason
+from postseal.errors import Busy, Reason, Unavailable
 from postseal.limits import Quota
 from postseal.registry.authentication import Authenticator, RateLimited
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
@@ -598,6 +598,24 @@ def test_enrolment_waits_while_its_address_is_over_the_limit(
         with pytest.raises(Unreachable, match="peer_rate_limited"):
             enrol_with(plane, tmp_path / "home", code)
     enrol_with(plane, tmp_path / "home", code)
+    assert opened(tmp_path / "home").send("heartbeat", beat(1)).sequence == 1
+
+
+def test_enrolment_outlasts_a_restart_of_the_service(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    code, charge, faults = plane.invite("sensor"), Authenticator.charge, [Unavailable("the database is down")]
+    responses = iter([answer("502 X", b"<html>")])
+
+    async def fail_once(authenticator: Authenticator, peer: str, **options: bool) -> str:
+        if faults:
+            raise faults.pop()
+        return await charge(authenticator, peer, **options)
+
+    monkeypatch.setattr(Authenticator, "charge", fail_once)
+    with listening(between(plane.url, lambda _: next(responses, None))) as port:
+        url = f"http://127.0.0.1:{port}"
+        enrolment.enrol(Home(tmp_path / "home"), url=url, tenant=plane.tenant, device="sensor", code=code)
     assert opened(tmp_path / "home").send("heartbeat", beat(1)).sequence == 1
 
 

@@ -50,6 +50,7 @@ from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
 RATE_LIMIT_WAIT_S = 300.0
+OUTAGE_WAIT_S = 30.0  # A restart of the service must not fail an unattended installation.
 CHECK_WAIT_S = 10.0  # The longest wait for a request that only checks an enrolled home. A boot may wait for it.
 READ_REPEATS = 5
 READ_REPEATS_S = 10.0  # A read that still fails after this long is not repeated.
@@ -534,23 +535,37 @@ def _repeat_read(read: Callable[[], T]) -> T:
 
 
 def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
-    """Wait for the rate limit, which a fleet behind one address exceeds when its devices are installed together."""
-    backoff, deadline_s = Backoff(), time.monotonic() + RATE_LIMIT_WAIT_S
+    """Repeat the request during a short outage or a rate limit. A repeat with the same key uses up no code.
+
+    A fleet behind one address exceeds the rate limit when its devices are installed together.
+    """
+    backoff, started_s = Backoff(), time.monotonic()
+
+    def wait(status: int | None, retry_after_s: float | None) -> bool:
+        """Pause and return True if the request should be repeated."""
+        if status == HTTPStatus.TOO_MANY_REQUESTS:
+            cause, limit_s = "too many enrolments come from this address", RATE_LIMIT_WAIT_S
+        elif status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE):
+            cause, limit_s = "the service is unavailable", OUTAGE_WAIT_S
+        else:
+            return False
+        if time.monotonic() + (pause_s := backoff.pause_s(retry_after_s)) > started_s + limit_s:
+            return False
+        log.warning("%s: trying again in %.1f s", cause, pause_s)
+        time.sleep(pause_s)
+        return True
+
     while True:
         try:
             response = http.post("/v1/enrolments", document)
-            pause_s = backoff.pause_s(response.retry_after_s)
-            if response.reason != Reason.PEER_RATE_LIMITED or time.monotonic() + pause_s > deadline_s:
+            if not (response.problem and wait(response.problem.status, response.retry_after_s)):
                 return response
         except ForeignResponse as error:
             if error.status == HTTPStatus.FORBIDDEN:
                 advice = f"A proxy may hide the service's refusal of the code: check the code and names. {error.advice}"
                 raise ForeignResponse(error.status, advice) from None
-            pause_s = backoff.pause_s(None)
-            if error.status != HTTPStatus.TOO_MANY_REQUESTS or time.monotonic() + pause_s > deadline_s:
+            if not wait(error.status, None):
                 raise
-        log.warning("too many enrolments come from this address: trying again in %.0f s", pause_s)
-        time.sleep(pause_s)
 
 
 def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool) -> CodeRefused:
