@@ -10,6 +10,7 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 from unittest.mock import Mock
+from uuid import uuid4
 
 import pytest
 from console_site import PRIVATE, ConsoleSite, Tenant, Visitor, request, running_console
@@ -22,6 +23,7 @@ from postseal.console.sessions import end_sessions
 from postseal.console.visit import operations
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, TENANT_SHARES, UNKNOWN_TENANT
+from postseal.errors import Unavailable
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.operation import Request
 from postseal.wire.envelope import decode_json
@@ -107,6 +109,19 @@ def test_signing_out_ends_a_copied_cookie(site: ConsoleSite):
     assert visitor.post("/sign-out", csrf="").status == 403
     assert visitor.post("/sign-out").status == 303
     assert visitor.get("/").headers["Location"] == "/sign-in#/"
+
+
+def test_a_failed_sign_out_says_that_the_session_remains(site: ConsoleSite, monkeypatch: pytest.MonkeyPatch):
+    visitor = site.sign_in()
+    monkeypatch.setattr("postseal.console.sessions.Sessions.end", Mock(side_effect=Unavailable("an outage")))
+    assert "may still be signed in" in visitor.post("/sign-out").text
+
+
+def test_a_failed_sign_in_keeps_the_chosen_rights(site: ConsoleSite):
+    """Regression: the second attempt started a session that could write and see payloads."""
+    visitor, checked = Visitor(site.url), r'name="(\w+)" checked'
+    assert visitor.get("/sign-in").find(checked) == ["payloads"]
+    assert visitor.post("/sign-in", secret=uuid4().hex, read_only="on").find(checked) == ["read_only"]
 
 
 def test_a_session_ends_with_its_credential(site: ConsoleSite, bare: Tenant):

@@ -7,6 +7,7 @@ import asyncio
 import json
 from datetime import UTC, datetime, timedelta
 from importlib.resources import files
+from unittest.mock import Mock
 from urllib.parse import quote
 
 import pytest
@@ -16,6 +17,9 @@ from playwright.sync_api import Locator, Page, expect
 from applications import new_application
 from fleet import issue
 from outgoing import decision, insert_intent
+from postseal.console import forms
+from postseal.console.visit import Visit
+from postseal.errors import Unavailable
 from postseal.http.server import Connection
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
@@ -253,6 +257,31 @@ def test_a_form_without_a_response_stays_open_and_runs_once(page: Page, tenant: 
     expect(dialog.get_by_text("did not respond")).to_be_visible()
     assert "already submitted" in submit(page)
     assert tenant.changes() == ["destination.disable"]
+
+
+def test_a_form_whose_outcome_is_unknown_stays_open_and_runs_once(
+    page: Page, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the error replaced the form, and a command that the operator entered again ran twice."""
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Disable")
+    with monkeypatch.context() as after_commit:
+        after_commit.setattr(forms, "_shown_part", Mock(side_effect=Unavailable("the commit is not confirmed")))
+        dialog.get_by_role("button").click()
+        expect(dialog.locator("form").get_by_text("not confirmed")).to_be_visible()
+    assert "already submitted" in submit(page)
+    assert tenant.changes() == ["destination.disable"]
+
+
+def test_closing_a_dialog_during_an_outage_keeps_the_page(page: Page, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Disable")
+    monkeypatch.setattr(Visit, "authorise", Mock(side_effect=Unavailable("an outage")))
+    dialog.get_by_role("button").click()
+    expect(dialog.get_by_text("an outage")).to_be_visible()
+    page.keyboard.press("Escape")
+    expect(page.locator("#stale")).to_be_visible()
+    assert page.url.endswith("destinations/orders")
 
 
 def test_a_late_response_waits_for_the_next_dialog_to_close(page: Page, tenant: Tenant):

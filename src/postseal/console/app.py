@@ -137,11 +137,14 @@ class Console:
             return await self._refuse(request, error, visit)
         return self._respond(request, page, visit)
 
-    async def _refuse(self, request: Request, error: Refused | Unavailable, visit: Visit | None = None) -> Response:
+    async def _refuse(
+        self, request: Request, error: Refused | Unavailable, visit: Visit | None = None, **variables: Any
+    ) -> Response:
         if isinstance(error, RateLimited):
             await asyncio.sleep(LIMITED_DELAY_S)
         is_sign_in = request.scope["path"] == "/sign-in"
         page = _error_page("sign_in.html" if is_sign_in else "error.html", error)
+        page.variables |= variables
         if page.reason is Reason.UNAUTHENTICATED and not is_sign_in:
             address = f"{quote(request.scope['path'])}?{quote(request.scope['query_string'], safe='%&=+')}"
             return redirect(f"/sign-in#{address.removesuffix('?')}")
@@ -214,6 +217,7 @@ class Console:
     async def _sign_in(self, request: Request) -> Response:
         if request.scope["method"] != "POST":
             return render(Page("sign_in.html", has_private_host=has_private_host(self._service.settings)))
+        form = dict[str, str]()
         try:
             _require_own_origin(request, self._service.settings.console_url)
             form = _decode(await request.read_body(FORM, MAX_SIGN_IN_BYTES))
@@ -227,7 +231,7 @@ class Console:
                     request.caller, secret, write="read_only" not in form, read_payloads="payloads" in form
                 )
         except (Refused, Unavailable) as error:
-            return await self._refuse(request, error)
+            return await self._refuse(request, error, submitted=list(form))  # The checkboxes keep their state.
         if replaced := _cookie(request):  # The browser forgets this cookie, so its user could never sign out.
             with suppress(Unavailable):
                 await self._sessions.end(replaced)
@@ -244,6 +248,7 @@ class Console:
                 raise
             await self._sessions.end(cookie)
         except (Refused, Unavailable) as error:
+            error.add_note("You may still be signed in. Sign out again later, or delete this site's cookies.")
             return await self._refuse(request, error)
         return redirect("/sign-in", (b"set-cookie", f"{COOKIE}=; Max-Age=0; {COOKIE_ATTRIBUTES}".encode()))
 

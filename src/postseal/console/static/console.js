@@ -3,7 +3,7 @@
 const REFRESH_MS = 3000;
 const REFRESH_TIMEOUT_MS = 20000;
 const TOAST_MS = 6000;
-const NO_RESPONSE = "The service did not respond. Check the state before you try again.";
+const NO_RESPONSE = "The service did not respond.";
 
 const $ = (selector, root = document) => root.querySelector(selector);
 const dialog = $("dialog");
@@ -30,7 +30,7 @@ async function loadPanel(url, options) {
 }
 
 function showPanel(panel) {
-  const message = panel ? $("[data-toast]", panel)?.textContent : NO_RESPONSE;
+  const message = panel ? $("[data-toast]", panel)?.textContent : `${NO_RESPONSE} Check the state, then retry.`;
   if (message) {
     toast(message);
     return dialog.close();
@@ -52,15 +52,16 @@ async function openDialog(link) {
 
 async function submitDialog(form) {
   hasChanged = true;
-  $("[data-no-response]", form).hidden = true;
+  $("[data-retry]", form).hidden = true;
   const panel = await loadPanel(form.getAttribute("action"), {
     method: "POST",
     headers: { "Content-Type": "application/x-www-form-urlencoded" }, // The default has a charset, which is refused.
     body: new URLSearchParams(new FormData(form)),
   });
-  if (!panel && form.isConnected) {
+  if ((!panel || panel.matches("[data-temporary]")) && form.isConnected) {
     // The form keeps its nonce, so the service recognises a repeat.
-    $("[data-no-response]", form).hidden = false;
+    $("[data-retry] strong", form).textContent = panel ? $(".notice strong", panel).textContent : NO_RESPONSE;
+    $("[data-retry]", form).hidden = false;
     $("button[type=submit]", form).disabled = false;
     return;
   }
@@ -85,12 +86,14 @@ async function refresh({ force }) {
   isForcePending = false;
   const [regions, fresh] = [document, page].map((root) => root?.querySelectorAll("[data-live]") ?? []);
   const isCurrent = regions.length > 0 && regions.length === fresh.length;
-  $("#stale").hidden = isCurrent || force;
+  const hasFailed = !page || !$("#stale", page) || $("[data-temporary]", page); // A proxy's error page has no #stale.
+  const mustReload = force && !isCurrent && !hasFailed;
+  $("#stale").hidden = isCurrent || mustReload;
   const isHeldBack = !force && isInUse();
   if (liveButton) liveButton.textContent = isHeldBack && !localStorage.paused ? "Waiting" : "Live";
   if (isCurrent && !isHeldBack) regions.forEach((region, index) => region.replaceWith(fresh[index]));
   // The change may have deleted the object that this page shows.
-  if (page && force && !isCurrent && !dialog.open) location.assign($(".parent")?.href ?? location.href);
+  if (mustReload && !dialog.open) location.assign($(".parent")?.href ?? location.href);
 }
 
 async function keepCurrent() {
