@@ -45,7 +45,7 @@ check: $(VENV)/.dev ## lint, format, types, import contracts
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/basedpyright
-	$(BIN)/basedpyright --pythonplatform Windows $(addprefix src/postseal/,device consumer pids.py private_files.py cli/own_device.py)
+	$(BIN)/basedpyright --pythonplatform Windows $(addprefix src/postseal/,device consumer pids.py private_files.py cli/own_device.py cli/exec_handler.py)
 	$(BIN)/lint-imports
 
 bench: $(VENV)/.dev ## compare ingest with pgbench

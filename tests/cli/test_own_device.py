@@ -25,7 +25,7 @@ from running import DEADLINE_S, POSTSEAL, started
 
 from fleet import as_owner
 from outgoing import decision
-from postseal.cli import ON_DEVICE, own_device
+from postseal.cli import ON_DEVICE, exec_handler, own_device
 from postseal.database.access import Access
 from postseal.device import Event, Status, Unreachable, client
 from postseal.device.home import Home
@@ -578,7 +578,7 @@ def test_only_device_commands_are_available_without_the_server_extra(words: list
 def test_program_answers_with_a_number_and_without_a_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "missing"))
-    handler = own_device._program_handler("sh -c 'echo 42 > $RESULT_FILE'", own_device.Home(tmp_path))
+    handler = exec_handler.create("sh -c 'echo 42 > $RESULT_FILE'", own_device.Home(tmp_path))
     assert handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {})) == {"output": "42"}
 
 
@@ -594,7 +594,7 @@ def test_result_file_is_private_and_in_memory_unless_that_is_full(
     monkeypatch.setattr("tempfile.tempdir", str(disk))
     monkeypatch.setattr("postseal.device.system.disk_bytes", lambda _: (1 << 30, free_bytes))
     program = """sh -c 'stat -c "%a %n" $(dirname $RESULT_FILE) > $RESULT_FILE'"""
-    handler = own_device._program_handler(program, own_device.Home(tmp_path))
+    handler = exec_handler.create(program, own_device.Home(tmp_path))
     result: Any = handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {}))
     assert result["output"].startswith(f"700 {memory if free_bytes else disk}/")
 
@@ -602,7 +602,7 @@ def test_result_file_is_private_and_in_memory_unless_that_is_full(
 def test_result_folder_of_a_killed_receiver_is_removed_by_the_next_command_of_its_project(tmp_path: Path):
     def run(home: Path, project: str) -> Path:
         home.mkdir(exist_ok=True)
-        handler = own_device._program_handler("sh -c 'dirname $RESULT_FILE > $RESULT_FILE'", own_device.Home(home))
+        handler = exec_handler.create("sh -c 'dirname $RESULT_FILE > $RESULT_FILE'", own_device.Home(home))
         result: Any = handler(own_device.Command("", project, 1, "", "", "", 0, "disk.free", {}))
         return Path(result["output"])
 
@@ -619,7 +619,7 @@ def test_result_folder_of_a_killed_receiver_is_removed_by_the_next_command_of_it
 def test_a_daemon_that_keeps_the_programs_input_and_output_does_not_delay_the_result(tmp_path: Path):
     """The command is larger than a pipe's buffer, and nothing reads it."""
     program = "sh -c 'exec 3<&0; sleep 60 <&3 & echo $! > $RESULT_FILE'"
-    handler = own_device._program_handler(program, own_device.Home(tmp_path))
+    handler = exec_handler.create(program, own_device.Home(tmp_path))
     result: Any = handler(own_device.Command("", "apollo", 1, "", "", "", 0, "acme.large", {"text": "x" * 250_000}))
     try:
         until(Path(f"/proc/{result['output']}/fd/0").exists)  # The shell closes and reopens it.

@@ -4,18 +4,13 @@ Scripts start a process per event, so this module uses argparse and imports noth
 """
 
 import errno
-import hashlib
 import io
 import json
 import logging
 import os
 import select
-import shlex
-import shutil
 import signal
-import subprocess
 import sys
-import threading
 import time
 from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections import Counter
@@ -24,20 +19,18 @@ from contextlib import ExitStack, closing, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import cache, partial
 from importlib import import_module
-from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import IO, Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, TypeVar, cast
 
 from postseal import tracing
-from postseal.cli import ON_DEVICE, discard_stdout
+from postseal.cli import ON_DEVICE, discard_stdout, exec_handler
 from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
-from postseal.device import Command, Device, Event, OutboxFull, Reject, Sent, Status, system
+from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
-from postseal.device.commands import Handler, HandlerUnusable
+from postseal.device.commands import Handler
 from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
-from postseal.device.home import TRANSPORT, Condition, Home, condition_log, file_error, read_stamp_age_s
+from postseal.device.home import TRANSPORT, Condition, Home, condition_log, read_stamp_age_s
 from postseal.device.http import HttpClient, Session
 from postseal.device.identity import Identity, KeyStore, read_identity
 from postseal.device.repair import can_repair, list_losses
@@ -50,11 +43,9 @@ from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
 from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Reason, Unreachable
 from postseal.private_files import exists, open_private
-from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
 CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
-REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
 RECEIVE_SUBJECTS = (
@@ -76,9 +67,6 @@ MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blo
 MAX_LISTED_CHARACTERS = 100  # Of an event's data in a table.
 
 D = TypeVar("D", bound=Device)
-
-_programs: set[int] = set()  # The process ids of the running `--exec` programs.
-_starting = threading.Lock()  # Held from the start of a program until it is in `_programs`.
 
 
 def _configure_log(args: Namespace) -> None:
@@ -410,12 +398,12 @@ class _Receiver(Device):
         """Record a request that was in flight, print the problems that the log has left out, and exit."""
 
         def report() -> None:
-            if not _programs and (receiver := self._workers.receiver).is_awaiting_response:
+            if not exec_handler.is_running() and (receiver := self._workers.receiver).is_awaiting_response:
                 receiver.report_interruption("`postseal device receive` was stopped")
             for subject, condition in self._home.conditions.logged.copy().items():
                 if subject.startswith(("receiving", *RECEIVE_SUBJECTS)):
                     say(str(condition).replace(RETRIES, NEXT_RUN_RETRIES))
-            if not _programs:
+            if not exec_handler.is_running():
                 self._workers.receiver.end_long_poll()
 
         with suppress(DeviceError):  # The interrupted code may hold a lock that the report needs.
@@ -444,7 +432,7 @@ def _receive(args: Namespace) -> None:
     if not (args.exec or sys.stdout):  # The commands would succeed unseen.
         raise DeviceError("stdout is closed, so commands cannot be printed", "Open it, or use --exec.")
     home = Home(args.home)
-    handler = _program_handler(args.exec, home, args.timeout) if args.exec else partial(_print_received, args)
+    handler = exec_handler.create(args.exec, home, args.timeout) if args.exec else partial(_print_received, args)
     with _open_or_report(home, partial(_Receiver, args)) as device:
         if args.follow:
             _stay_connected(device, handler)
@@ -497,107 +485,9 @@ def _print_received(args: Namespace, event: Command) -> None:
         raise
 
 
-def _program_handler(line: str, home: Home, timeout_s: int | None = None) -> Handler:
-    try:
-        program = shlex.split(line.replace("\\", "\\\\") if sys.platform == "win32" else line)
-    except ValueError as error:
-        raise DeviceError(f"--exec is not a valid command line: {error}") from None
-    if not program or shutil.which(program[0]) is None:
-        advice = "Give its full path, and make it executable for the owner of the device's home."
-        raise DeviceError(f"there is no program {' '.join(program[:1])!r}", advice)
-
-    def handle(command: Command) -> object:
-        # No other running program has this prefix. Containers can have different homes at the same path.
-        status = home.root.stat()
-        digest = hashlib.sha256(f"{status.st_dev} {status.st_ino} {command.project}".encode()).hexdigest()
-        prefix = f"postseal-result-{digest[:16]}-"
-        # The result comes in a file. A pipe would stay open for as long as any daemon that the program starts.
-        with _create_result_folder(home, prefix) as folder:
-            _remove_abandoned_folders(Path(folder), prefix)
-            file = Path(folder, "result")
-            env = os.environ | home.export_owner() | {"RESULT_FILE": str(file)}
-            lock_file = home.program_lock(command.project)
-            exit_code = _run_program(program, json.dumps(record(command)), env, lock_file, timeout_s)
-            try:
-                answer = file.read_text("utf-8-sig", errors="replace").strip()
-            except FileNotFoundError:
-                answer = ""
-            except OSError as error:  # The program has run, so this must not cause a retry.
-                answer = f"RESULT_FILE cannot be read ({error.strerror})"
-        if exit_code == REJECT_EXIT_CODE:
-            raise Reject(*(answer or f"the program exited with code {REJECT_EXIT_CODE}").split(": ", 1))
-        if exit_code:
-            raise subprocess.CalledProcessError(exit_code, program[0])  # The arguments may contain a secret.
-        if answer.startswith("{"):
-            with suppress(ValueError, RecursionError):
-                return json.loads(answer)
-        return {"output": answer} if answer else None
-
-    return handle
-
-
-def _remove_abandoned_folders(own: Path, prefix: str) -> None:
-    """Remove the folders of killed receivers. Other users can create the same names, and `rmtree` follows no link."""
-    with suppress(OSError):
-        for folder in list(own.parent.glob(f"{prefix}*")):
-            if folder != own and folder.lstat().st_uid == own.stat().st_uid:
-                shutil.rmtree(folder, ignore_errors=True)
-
-
-def _create_result_folder(home: Home, prefix: str) -> TemporaryDirectory[str]:
-    """Prefer memory, because a program cannot write its result to a full disk."""
-    create = partial(TemporaryDirectory, prefix=prefix, ignore_cleanup_errors=True)
-    memory = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S108 - only a private folder's parent
-    with suppress(OSError):
-        if sys.platform == "linux" and system.disk_bytes(memory)[1] >= MAX_PAYLOAD_BYTES:
-            return create(dir=memory)
-    with suppress(OSError):  # The system's temporary folder may be full or read-only.
-        return create()
-    return create(dir=home.root)
-
-
-def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path, timeout_s: int | None) -> int:
-    """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
-    with _starting, ExitStack() as stack:
-        try:
-            options = stack.enter_context(system.child_options(lock_file))
-        except OSError as error:
-            raise file_error(lock_file, "written", error) from None
-        try:
-            child = subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options)
-        except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ENOEXEC):  # ENOENT can mean the script's interpreter.
-                raise
-            advice = "A script needs LF line endings, and a first line such as `#!/bin/sh` with an installed program."
-            raise HandlerUnusable(f"{program[0]} or its interpreter cannot start", advice) from None
-        _programs.add(child.pid)
-    try:
-        # Write in a thread, because a daemon may keep the pipe open without reading. A file would need disk space.
-        start_timer(0, _write_and_close, child.stdin, stdin)
-        return child.wait(timeout_s)
-    except subprocess.TimeoutExpired:
-        if not system.kill_child(child.pid) and child.poll() is None:
-            say(f"{program[0]} has exceeded --timeout, but cannot be killed. Does it run as another user?")
-        if child.wait() in (0, REJECT_EXIT_CODE):  # The program ended just before the signal, and must not run again.
-            return child.returncode
-        raise subprocess.TimeoutExpired(program[0], timeout_s or 0) from None  # The arguments may contain a secret.
-    finally:
-        _programs.discard(child.pid)
-        if child.returncode is None:
-            system.kill_child(child.pid)
-            child.wait()
-
-
-def _write_and_close(pipe: IO[str], text: str) -> None:
-    with suppress(OSError), pipe:  # The program need not read its input.
-        pipe.write(text)
-
-
 def _exit_now(number: int, _frame: object) -> NoReturn:
     """Kill the programs and exit without waiting for any thread. The service sends their commands again."""
-    _starting.acquire(timeout=EXIT_WAIT_S)  # No further program starts, and none escapes the loop below.
-    for pid in list(_programs):
-        system.kill_child(pid)
+    exec_handler.kill_all(EXIT_WAIT_S)
     os._exit(128 + number)
 
 
@@ -619,7 +509,7 @@ def _stay_connected(device: Device, handler: Handler | None) -> None:
             time.sleep(0.2)
         for number in (signal.SIGINT, signal.SIGTERM):  # A closed terminal can send SIGHUP twice.
             signal.signal(number, _exit_now)
-        if _programs:
+        if exec_handler.is_running():
             logging.getLogger("postseal.device").info("waiting for the program to end. A second signal kills it.")
         raise KeyboardInterrupt  # Without an exception, leaving the block could still start its first command.
 

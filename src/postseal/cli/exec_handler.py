@@ -1,0 +1,138 @@
+"""The handler of `postseal device receive --exec`, which runs a program for each command."""
+
+import errno
+import hashlib
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import IO
+
+from postseal.cli.output import record, say
+from postseal.device import Command, Reject, system
+from postseal.device.commands import Handler, HandlerUnusable
+from postseal.device.home import Home, file_error
+from postseal.device.system import start_timer
+from postseal.errors import DeviceError
+from postseal.wire.envelope import MAX_PAYLOAD_BYTES
+
+REJECT_EXIT_CODE = 65  # EX_DATAERR
+
+_programs: set[int] = set()  # The process ids of the running `--exec` programs.
+_starting = threading.Lock()  # Held from the start of a program until it is in `_programs`.
+
+
+def create(line: str, home: Home, timeout_s: int | None = None) -> Handler:
+    """Return a handler that runs the command line. Raises DeviceError if the program does not exist."""
+    try:
+        program = shlex.split(line.replace("\\", "\\\\") if sys.platform == "win32" else line)
+    except ValueError as error:
+        raise DeviceError(f"--exec is not a valid command line: {error}") from None
+    if not program or shutil.which(program[0]) is None:
+        advice = "Give its full path, and make it executable for the owner of the device's home."
+        raise DeviceError(f"there is no program {' '.join(program[:1])!r}", advice)
+
+    def handle(command: Command) -> object:
+        # No other running program has this prefix. Containers can have different homes at the same path.
+        status = home.root.stat()
+        digest = hashlib.sha256(f"{status.st_dev} {status.st_ino} {command.project}".encode()).hexdigest()
+        prefix = f"postseal-result-{digest[:16]}-"
+        # The result comes in a file. A pipe would stay open for as long as any daemon that the program starts.
+        with _create_result_folder(home, prefix) as folder:
+            _remove_abandoned_folders(Path(folder), prefix)
+            file = Path(folder, "result")
+            env = os.environ | home.export_owner() | {"RESULT_FILE": str(file)}
+            lock_file = home.program_lock(command.project)
+            exit_code = _run_program(program, json.dumps(record(command)), env, lock_file, timeout_s)
+            try:
+                answer = file.read_text("utf-8-sig", errors="replace").strip()
+            except FileNotFoundError:
+                answer = ""
+            except OSError as error:  # The program has run, so this must not cause a retry.
+                answer = f"RESULT_FILE cannot be read ({error.strerror})"
+        if exit_code == REJECT_EXIT_CODE:
+            raise Reject(*(answer or f"the program exited with code {REJECT_EXIT_CODE}").split(": ", 1))
+        if exit_code:
+            raise subprocess.CalledProcessError(exit_code, program[0])  # The arguments may contain a secret.
+        if answer.startswith("{"):
+            with suppress(ValueError, RecursionError):
+                return json.loads(answer)
+        return {"output": answer} if answer else None
+
+    return handle
+
+
+def _remove_abandoned_folders(own: Path, prefix: str) -> None:
+    """Remove the folders of killed receivers. Other users can create the same names, and `rmtree` follows no link."""
+    with suppress(OSError):
+        for folder in list(own.parent.glob(f"{prefix}*")):
+            if folder != own and folder.lstat().st_uid == own.stat().st_uid:
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _create_result_folder(home: Home, prefix: str) -> TemporaryDirectory[str]:
+    """Prefer memory, because a program cannot write its result to a full disk."""
+    create = partial(TemporaryDirectory, prefix=prefix, ignore_cleanup_errors=True)
+    memory = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S108 - only a private folder's parent
+    with suppress(OSError):
+        if sys.platform == "linux" and system.disk_bytes(memory)[1] >= MAX_PAYLOAD_BYTES:
+            return create(dir=memory)
+    with suppress(OSError):  # The system's temporary folder may be full or read-only.
+        return create()
+    return create(dir=home.root)
+
+
+def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path, timeout_s: int | None) -> int:
+    """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
+    with _starting, ExitStack() as stack:
+        try:
+            options = stack.enter_context(system.child_options(lock_file))
+        except OSError as error:
+            raise file_error(lock_file, "written", error) from None
+        try:
+            child = subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options)
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOEXEC):  # ENOENT can mean the script's interpreter.
+                raise
+            advice = "A script needs LF line endings, and a first line such as `#!/bin/sh` with an installed program."
+            raise HandlerUnusable(f"{program[0]} or its interpreter cannot start", advice) from None
+        _programs.add(child.pid)
+    try:
+        # Write in a thread, because a daemon may keep the pipe open without reading. A file would need disk space.
+        start_timer(0, _write_and_close, child.stdin, stdin)
+        return child.wait(timeout_s)
+    except subprocess.TimeoutExpired:
+        if not system.kill_child(child.pid) and child.poll() is None:
+            say(f"{program[0]} has exceeded --timeout, but cannot be killed. Does it run as another user?")
+        if child.wait() in (0, REJECT_EXIT_CODE):  # The program ended just before the signal, and must not run again.
+            return child.returncode
+        raise subprocess.TimeoutExpired(program[0], timeout_s or 0) from None  # The arguments may contain a secret.
+    finally:
+        _programs.discard(child.pid)
+        if child.returncode is None:
+            system.kill_child(child.pid)
+            child.wait()
+
+
+def _write_and_close(pipe: IO[str], text: str) -> None:
+    with suppress(OSError), pipe:  # The program need not read its input.
+        pipe.write(text)
+
+
+def is_running() -> bool:
+    """Whether a program is running."""
+    return bool(_programs)
+
+
+def kill_all(wait_s: float) -> None:
+    """Kill the programs before this process exits. Waits up to `wait_s` for a program that is starting."""
+    _starting.acquire(timeout=wait_s)  # No further program starts, and none escapes the loop below.
+    for pid in list(_programs):
+        system.kill_child(pid)
