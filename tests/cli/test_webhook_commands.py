@@ -28,6 +28,10 @@ def test_documented_commands_succeed(on_database: Cli, access: Access, tmp_path:
     assert len(re.findall(r"^secret +whsec_", output, re.MULTILINE)) == 2
     mistyped = on_database("webhook", "create", "acme", "apollo", "c", "--url", "https://example.com/", "--kind", "x.y")
     assert re.search(r"^warning .* the kind 'x.y' exists", mistyped.text, re.MULTILINE)
+    assert "takes over" not in mistyped.err
+    on_database("subscription", "create", "acme", "apollo", "d", "--after", "1")
+    adopted = on_database("webhook", "create", "acme", "apollo", "d", "--url", "https://example.com/")
+    assert "takes over subscription 'd' at position 1" in adopted.err
     assert not re.search("whsec_|example.com", on_database("audit", "list", "acme", "--json").text)
 
 

@@ -148,6 +148,32 @@ def test_only_acknowledged_events_move_the_cursor(project: Project):
     assert cursors(project) == [4]
 
 
+def test_a_feed_that_is_never_closed_saves_its_cursor_at_the_end(project: Project):
+    """Regression: each run of a scheduled script handled nearly all events again."""
+    project.send(project.a, 1, 2, 3)
+    for event in (feed := feed_of(project, subscription="billing")):
+        feed.ack(event)
+    assert cursors(project) == [3]
+
+    async def read_rest() -> None:
+        url = f"http://127.0.0.1:{project.site.port}"
+        feed = AsyncFeed(url, project.consumer, project="apollo", subscription="billing", follow=False)
+        async for event in feed:
+            feed.ack(event)
+
+    project.send(project.a, 4, 5, 6)
+    asyncio.run(read_rest())
+    assert cursors(project) == [6]
+
+
+def test_a_reader_with_other_filters_learns_the_settings_and_the_position(project: Project):
+    project.send(project.a, 1, 2)
+    with feed_of(project, subscription="billing", device="a") as feed:
+        feed.ack(next(feed))
+    with pytest.raises(Refused, match=r"partitions: 1, device: 'a', kind: any.* after position 1"):
+        read(project, subscription="billing")
+
+
 def test_a_waiting_reader_saves_its_cursor_and_ends_when_closed(project: Project):
     project.send(project.a, 1, 2)
     with ThreadPoolExecutor(1) as pool, feed_of(project, subscription="billing", follow=True) as feed:

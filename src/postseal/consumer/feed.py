@@ -127,7 +127,7 @@ class _Reader:
         self._follow, self._on_missing = follow, on_missing
         self._reader: str | None = None
         self._reader_pid = 0
-        self._is_open = self._has_warned = False
+        self._is_open = self._is_entered = self._has_warned = False
         self._is_at_head: bool = False  # The type checker cannot infer this, because each page depends on it.
         self._buffer = deque[Event | Missing]()
         self._next_read_s = self._next_ack_s = 0.0
@@ -295,6 +295,7 @@ class Feed(_Reader):
     """
 
     def __enter__(self) -> Self:
+        self._is_entered = True
         try:
             self._open()
         except BaseException:
@@ -325,6 +326,8 @@ class Feed(_Reader):
     def _next_batch(self, limit: int) -> list[Event]:
         while not self._transport.closed.is_set():
             if (batch := self._take(limit)) or self._has_ended():
+                if not (batch or self._is_entered):  # No `with` block will save the cursor.
+                    self.close()
                 return batch
             self._exchange()
         return []
@@ -336,6 +339,7 @@ class AsyncFeed(_Reader):
     _exchanging: asyncio.Future[None] | None = None
 
     async def __aenter__(self) -> Self:
+        self._is_entered = True
         try:
             await run_in_thread(self._open)
         except BaseException:
@@ -370,6 +374,8 @@ class AsyncFeed(_Reader):
         while not self._transport.closed.is_set():
             if self._exchanging is None:
                 if (batch := self._take(limit)) or self._has_ended():
+                    if not (batch or self._is_entered):  # No `async with` block will save the cursor.
+                        await self.aclose()
                     return batch
                 self._exchanging = run_in_thread(self._exchange)
             exchange = self._exchanging

@@ -153,7 +153,12 @@ async def ensure(
         )
     found = await describe(connection, feed, name)
     if (found.partitions, found.device, found.kind) != (settings.partitions, settings.device, settings.kind):
-        raise Refused(Reason.CONFLICT, f"subscription {name!r} has other partitions or filters: choose another name")
+        device, kind = (repr(each) if each else "any" for each in (found.device, found.kind))
+        problem = (
+            f"the subscription has other settings (partitions: {found.partitions}, device: {device}, kind: {kind})"
+        )
+        advice = f"use these, or choose another name and start after position {min(found.positions)}"
+        raise Refused(Reason.CONFLICT, f"{problem}: {advice}")
     return found, is_new
 
 

@@ -86,7 +86,7 @@ def _view(created: Document) -> View:
 async def create_webhook(operator: Operator, request: NewWebhook) -> CreatedWebhook:
     """Push a subscription to a URL. The secrets are shown only once.
 
-    An existing subscription must have one partition and the given filters.
+    The webhook replaces the reader of an existing subscription, which must have one partition and the given filters.
     """
     destinations.require_valid_url(operator, request.url)
     feed, name = FeedKey(operator.tenant, request.project), request.subscription
@@ -102,8 +102,16 @@ async def create_webhook(operator: Operator, request: NewWebhook) -> CreatedWebh
         raise AdminError(Reason.CONFLICT, f"subscription {name!r} exists at position {found.positions[0]}: {advice}")
     await operator.execute(FENCE_READER + NAMED, request)
     secrets = await add_secrets(operator, await _lock(operator, request), expand_schemes(request.scheme))
+    position = found.positions[0]
+    if not is_new:
+        operator.warnings.add(
+            f"the webhook takes over subscription {name!r} at position {position}, and stops any reader. To undo this, "
+            "delete the webhook, and return to that position with `postseal subscription seek`"
+        )
     # A URL can contain a token, so no audit event has it.
-    await operator.audit("webhook.create", feed.project, subscription=name, secrets=secret_ids(secrets))
+    await operator.audit(
+        "webhook.create", feed.project, subscription=name, position=position, secrets=secret_ids(secrets)
+    )
     return CreatedWebhook(secrets, await subscriptions.describe_unknown_names(operator, found))
 
 
