@@ -162,16 +162,24 @@ def test_receive_succeeds_if_a_running_sync_has_yet_to_send_a_result(
 
 
 @pytest.mark.parametrize("is_pipe", [False, True])
-def test_send_says_that_the_events_are_stored_if_it_cannot_print(device: Machine, is_pipe: bool):
+def test_send_succeeds_if_it_cannot_print(device: Machine, is_pipe: bool):
+    """Regression: a script that retried after the exit code 1 stored the event several times."""
     reading, writing = os.pipe()
     os.close(reading)
     command = [POSTSEAL, "device", "send", "heartbeat", HEARTBEAT, "--home", device.home]
     with Path("/dev/full").open("wb") as full, os.fdopen(writing, "wb") as pipe:
         stdout = pipe if is_pipe else full
         ran = subprocess.run(command, stdout=stdout, stderr=subprocess.PIPE, text=True, check=False, env={})
-    assert (ran.returncode, ran.stderr.count("\n")) == (1, 1)
-    assert "the events are queued" in ran.stderr
+    assert (ran.returncode, ran.stderr.count("\n")) == (0, 1)
+    assert "the change is made" in ran.stderr
     assert device("status", "--json").document["streams"][0]["pending"] == 1
+
+
+@pytest.mark.parametrize("command", ["init --recover", "sync", "rotate-key"])
+def test_a_full_log_does_not_fail_a_change(device: Machine, command: str):
+    words = [POSTSEAL, "device", *command.split(), "--home", device.home]
+    with Path("/dev/full").open("wb") as full:
+        assert subprocess.run(words, stdout=full, stderr=full, check=False, env={}).returncode == 0
 
 
 def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine, operator: Cli, tenant: str):

@@ -118,6 +118,48 @@ subprocess.Popen.wait = wait"""
     assert plane.states("sensor") == ["delivered"]
 
 
+def test_a_program_sends_from_its_receivers_home(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the program used the default home, and sent a command's data to that home's tenant."""
+    plane.enrol(default := home.parent / "default", "other")
+    monkeypatch.setenv("POSTSEAL_DEVICE_HOME", str(default))
+    plane.deliver("sensor")
+    send = "from postseal.device import Device; Device().send('acme.done', {}, project='apollo')"
+    with receiving(home, script=shlex.join([sys.executable, "-c", send])) as process:
+        assert process.wait(WAIT_LIMIT_S) == 0
+    assert not any(stream.pending for stream in Device.inspect(default).streams)
+
+
+CLOSED_PIPE = "reading, writing = os.pipe(); os.close(reading); os.dup2(writing, 1)"
+FULL_DISK = """
+import types
+os.dup2(os.open(f"{os.path.dirname(home)}/runs", os.O_RDONLY), 1)
+os.fstatvfs = lambda _: types.SimpleNamespace(f_blocks=1, f_bavail=0)"""
+
+
+@pytest.mark.parametrize("setup", [CLOSED_PIPE, FULL_DISK], ids=["closed pipe", "full disk"])
+def test_a_broken_log_does_not_repeat_a_program(plane: Plane, home: Path, setup: str):
+    plane.deliver("sensor")
+    with receiving(home, script="echo done", setup=setup) as process:
+        assert process.wait(WAIT_LIMIT_S) == 0
+    assert plane.states("sensor") == ["delivered"]
+
+
+def test_a_prompt_fails_instead_of_suspending_the_program(plane: Plane, home: Path):
+    plane.deliver("sensor")
+    in_terminal = "os.setsid(); os.open(os.ttyname(os.openpty()[1]), os.O_RDWR)"
+    with receiving(home, script="head -1 /dev/tty || exit 7", setup=in_terminal) as process:
+        process.wait(WAIT_LIMIT_S)
+    assert "exit code 7" in str(Device.inspect(home).conditions)
+
+
+def test_a_huge_result_does_not_repeat_a_program(plane: Plane, home: Path):
+    plane.deliver("sensor")
+    limit = "import resource; resource.setrlimit(resource.RLIMIT_AS, (8 << 30, 8 << 30))"
+    with receiving(home, script="truncate --size 16G $RESULT_FILE", setup=limit) as process:
+        assert "succeeded, but" in process.communicate(timeout=WAIT_LIMIT_S)[1]
+    assert plane.states("sensor") == ["delivered"]
+
+
 def has_ended(pid: int) -> bool:
     return not (stat := stat_of(pid)) or stat[0] in "ZX"
 

@@ -4,8 +4,10 @@ import errno
 import hashlib
 import json
 import os
+import select
 import shlex
 import shutil
+import stat
 import subprocess
 import sys
 import threading
@@ -18,12 +20,13 @@ from typing import IO
 from postseal.cli.output import record, say
 from postseal.device import Command, Reject, system
 from postseal.device.commands import Handler, HandlerUnusable
-from postseal.device.home import Home, file_error
+from postseal.device.home import HOME_VARIABLE, Home, file_error
 from postseal.device.system import start_timer
 from postseal.errors import DeviceError
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 
 REJECT_EXIT_CODE = 65  # EX_DATAERR
+MAX_RESULT_CHARACTERS = 1 << 20  # A result of this size is already too large to send.
 
 _programs: set[int] = set()  # The process ids of the running `--exec` programs.
 _starting = threading.Lock()  # Held from the start of a program until it is in `_programs`.
@@ -48,11 +51,13 @@ def create(line: str, home: Home, timeout_s: int | None = None) -> Handler:
         with _create_result_folder(home, prefix) as folder:
             _remove_abandoned_folders(Path(folder), prefix)
             file = Path(folder, "result")
-            env = os.environ | home.export_owner() | {"RESULT_FILE": str(file)}
+            # The program's own `postseal device send` must not use the default home, which may be another tenant's.
+            env = os.environ | home.export_owner() | {HOME_VARIABLE: str(home.root), "RESULT_FILE": str(file)}
             lock_file = home.program_lock(command.project)
             exit_code = _run_program(program, json.dumps(record(command)), env, lock_file, timeout_s)
             try:
-                answer = file.read_text("utf-8-sig", errors="replace").strip()
+                with file.open(encoding="utf-8-sig", errors="replace") as result:
+                    answer = result.read(MAX_RESULT_CHARACTERS).strip()
             except FileNotFoundError:
                 answer = ""
             except OSError as error:  # The program has run, so this must not cause a retry.
@@ -96,6 +101,7 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
             options = stack.enter_context(system.child_options(lock_file))
         except OSError as error:
             raise file_error(lock_file, "written", error) from None
+        options |= {"stdout": _choose_output(1), "stderr": _choose_output(2)}
         try:
             child = subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options)
         except OSError as error:
@@ -119,6 +125,19 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
         if child.returncode is None:
             system.kill_child(child.pid)
             child.wait()
+
+
+def _choose_output(descriptor: int) -> int | None:
+    """Discard output that a full disk or a closed pipe would refuse. A failed `echo` would repeat the program."""
+    if sys.platform != "linux":
+        return None
+    with suppress(OSError):
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            disk = os.fstatvfs(descriptor)
+            return subprocess.DEVNULL if disk.f_blocks and not disk.f_bavail else None
+    faults = select.poll()
+    faults.register(descriptor, select.POLLERR | select.POLLHUP)
+    return subprocess.DEVNULL if faults.poll(0) else None
 
 
 def _write_and_close(pipe: IO[str], text: str) -> None:

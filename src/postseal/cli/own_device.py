@@ -14,8 +14,8 @@ import sys
 import time
 from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, nullcontext, suppress
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import cache, partial
 from importlib import import_module
@@ -235,7 +235,8 @@ def _init(args: Namespace) -> None:
     if not is_repeat:
         with suppress(DeviceError), Device(args.home) as device:  # The sync is optional. The status shows its problem.
             device.sync(retry_for_s=0)
-    _status(args)
+    with _optional_output():
+        _status(args)
 
 
 def _find_identity(home: Home, keys: KeyStore) -> Identity | None:
@@ -312,12 +313,8 @@ def _send(args: Namespace) -> None:
             raise EventInvalid("the events on stdin must be UTF-8") from None
     with Device(args.home) as device:
         queued = device.send_all([Event(args.kind, data, args.idempotency_key, args.project) for data in documents])
-    try:
-        for sent in queued:
-            _print_sent(args, sent)
-    except OSError as error:
-        discard_stdout()
-        fail(f"the events are queued, but stdout cannot be written: {error.strerror}. Do not send them again.")
+    for sent in queued:
+        _print_sent(args, sent)
 
 
 def _open_or_report(home: Home, open_device: Callable[[], D]) -> D:
@@ -353,7 +350,7 @@ def _sync(args: Namespace) -> None:
         has_waiting_results = Results(home, device.outbox, lambda: None).may_have_waiting()
     problems = [each for each in conditions if each.subject == "key" or (each.subject, each.code) == STUCK_SYNC]
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
-    _print(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
+    _print_change(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
     known = {(each.subject, each.code): str(each) for each in conditions}  # The status has the most current advice.
     for project, reason in report.blocked.items():
         say(known.get((f"project {project}", reason)) or ". ".join(explain_blocked(project, reason)))
@@ -576,7 +573,7 @@ def _print_status(status: Status) -> None:
 def _rotate_key(args: Namespace) -> None:
     with Device(args.home) as device:
         keyid = device.rotate_key()
-    _print(args, {"keyid": keyid}, f"signs with key {keyid}")
+    _print_change(args, {"keyid": keyid}, f"signs with key {keyid}")
 
 
 def _list(args: Namespace) -> None:
@@ -611,10 +608,10 @@ def _drop(args: Namespace) -> None:
     with Device(args.home) as device:
         if args.project:
             count = (device.outbox.drop_rejected if args.rejected else device.outbox.drop_project)(args.project)
-            _print(args, {"deleted": count}, f"events of {args.project} deleted: {count}")
+            _print_change(args, {"deleted": count}, f"events of {args.project} deleted: {count}")
         for number in args.numbers:
             device.outbox.drop(number)
-            _print(args, {"number": number}, f"event {number} deleted")
+            _print_change(args, {"number": number}, f"event {number} deleted")
 
 
 def _print(args: Namespace, document: Any, text: str) -> None:
@@ -624,9 +621,24 @@ def _print(args: Namespace, document: Any, text: str) -> None:
         echo(text)
 
 
+@contextmanager
+def _optional_output() -> Generator[None]:
+    """Continue if stdout fails. After a failure, a script would repeat the change or not start its application."""
+    try:
+        yield
+    except OSError as error:
+        discard_stdout()
+        say(f"the change is made, but stdout cannot be written: {error.strerror}")
+
+
+def _print_change(args: Namespace, document: Any, text: str) -> None:
+    with _optional_output():
+        _print(args, document, text)
+
+
 def _print_sent(args: Namespace, sent: Sent) -> None:
     state = "was already queued" if sent.again else "queued"
-    _print(args, record(sent), f"event {sent.event_id} {state} as sequence {sent.sequence} of {sent.project}")
+    _print_change(args, record(sent), f"event {sent.event_id} {state} as sequence {sent.sequence} of {sent.project}")
 
 
 class _StderrHandler(logging.StreamHandler[Any]):

@@ -139,7 +139,9 @@ class Dispatcher:
             if isinstance(error, HomeUnusable | HandlerUnusable):
                 self.failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
             else:
-                problem = f"the application's handler fails ({type(error).__name__})"
+                exit_code = getattr(error, "returncode", None)  # The error's text may contain a secret.
+                cause = f"exit code {exit_code}" if isinstance(exit_code, int) else type(error).__name__
+                problem = f"the application's handler fails ({cause})"
                 advice = "Unless the command has ended since, the service retries it. See the application's log."
                 self.failures.report(delivery, "handler_failed", problem, advice)
             report.deferred += 1

@@ -37,6 +37,7 @@ if sys.platform == "win32":
 else:
     import fcntl
     import resource
+    import termios
 
     def _query_lock(descriptor: int) -> tuple[int, int]:
         """Return the process id (0 if unknown) and the length of another process's lock. This needs Linux."""
@@ -293,6 +294,7 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
 
     A record lock survives exec but not fork. So the child holds it until it exits, and its daemons do not inherit it.
     The child leads no session, because a serial port that it opens would then become its controlling terminal.
+    It gives up this process's terminal, because a prompt would suspend a background process group forever.
     """
     if sys.platform == "win32":
         yield {}
@@ -303,7 +305,9 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
         except OSError:  # `ulimit -n` is low.
             descriptor = fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, FIRST_NON_POSIX_DESCRIPTOR)
 
-    def lock() -> None:
+    def prepare() -> None:
+        with suppress(OSError):  # The exec closes this descriptor.
+            fcntl.ioctl(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK), termios.TIOCNOTTY)
         with suppress(BlockingIOError, PermissionError):
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, PROGRAM_LOCK_BYTES + math.ceil(time.monotonic()))
             with suppress(OSError):  # The lock also works on a full disk.
@@ -311,7 +315,7 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
 
     try:
         thread_state()["is_starting_program"] = True
-        yield {"process_group": 0, "pass_fds": [descriptor], "preexec_fn": lock}
+        yield {"process_group": 0, "pass_fds": [descriptor], "preexec_fn": prepare}
     finally:
         thread_state()["is_starting_program"] = False
         os.close(descriptor)
