@@ -169,14 +169,29 @@ def test_a_start_replaces_a_server_that_is_stuck_in_recovery(folder: Path, home:
     assert [stuck.release(), server.release()] == [False, True]
 
 
-def test_a_server_of_a_moved_directory_leaves_the_socket_of_its_successor(folder: Path, home: Path):
-    """A killed process leaves its server running, and a restore begins with moving the data directory away."""
-    with start(home):
+def test_a_server_of_a_moved_directory_leaves_its_successor_alone(folder: Path, home: Path):
+    """A killed process leaves its server running, and a restore begins with moving the data directory away.
+
+    Regression: the old server's checkpoint overwrote the new cluster's pg_control, and neither cluster started again.
+    """
+    with start(home) as old:
         moved = Home(home.rename(folder / "moved"))
         put_made_home(home)
         with start(home) as successor:
-            assert embedded.stop_postmaster(moved)
+            control = (home / "data/global/pg_control").read_bytes()
+            assert old.release()
+            assert not embedded.server_lives(moved)
+            assert (home / "data/global/pg_control").read_bytes() == control
             assert query(successor, "SELECT 1") == [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("file", "advice"), [("backup_label", "without recovery.signal"), ("recovery.signal", "Check recovery.signal")]
+)
+def test_an_unfinished_recovery_does_not_start_and_names_the_next_step(home: Path, file: str, advice: str):
+    (home / "data" / file).touch()
+    with pytest.raises(StartupError, match=advice):
+        start(home)
 
 
 def test_a_low_disk_has_room_again_at_a_quarter_above_the_limit(folder: Path):

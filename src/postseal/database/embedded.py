@@ -62,6 +62,10 @@ MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
+RECOVERY_ADVICE = (
+    "Check recovery.signal: PostgreSQL's user must be able to enter every folder that leads to the WAL, "
+    "and the target must be a time before the WAL's last commit."
+)
 SPACE_ADVICE = "The disk of the data directory is full. Free some space, but delete no file of the database."
 FIND_DATABASE = "SELECT FROM pg_database WHERE datname = 'postseal'"
 
@@ -147,7 +151,13 @@ class Account:
     gid: int
 
     def start(
-        self, command: Sequence[str | Path], *, output: IO[bytes] | int, keep_fds: Sequence[int] = (), **variables: str
+        self,
+        command: Sequence[str | Path],
+        *,
+        output: IO[bytes] | int,
+        keep_fds: Sequence[int] = (),
+        cwd: str | Path = "/",
+        **variables: str,
     ) -> subprocess.Popen[bytes]:
         """Start `command` in a new session, with additional environment `variables`."""
         # PG* variables would change the programs' behaviour, and secrets would be visible in /proc.
@@ -157,7 +167,7 @@ class Account:
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
-            cwd="/",  # the account may have no access to our working directory
+            cwd=cwd,  # the account may have no access to our working directory
             env=inherited | variables,
             pass_fds=keep_fds,
             start_new_session=True,
@@ -303,7 +313,9 @@ def start_postmaster(home: Home, binaries: Binaries, server_lock: int) -> int:
     # PostgreSQL refuses to start. PG_GRANDPARENT_PID tells it to ignore that process.
     stale = str(recorded_pid(home) or 0)
     with home.log_file.open("ab") as log:
-        process = account.start(command, output=log, keep_fds=[server_lock], PG_GRANDPARENT_PID=stale, **MALLOC)
+        process = account.start(
+            command, output=log, keep_fds=[server_lock], cwd=home.data, PG_GRANDPARENT_PID=stale, **MALLOC
+        )
     threading.Thread(target=process.wait, name="postmaster-reaper", daemon=True).start()
     return process.pid
 
@@ -345,6 +357,9 @@ def _server_command(home: Home, binaries: Binaries, account: Account) -> list[st
     # The server removes its socket at exit. If the directory was moved, an absolute path could name another server's.
     quoted = str(home.run if home.data.is_symlink() else Path("..", home.run.name)).replace('"', '""')
     settings = SETTINGS | {"unix_socket_directories": f'"{quoted}"', "shared_buffers": f"{int(buffers_mb)}MB"}
+    if exists(Path("/proc/self/cwd")):
+        # Each checkpoint writes pg_control by this path. After a move, the real path would destroy the next cluster.
+        settings["data_directory"] = "/proc/self/cwd"
     if binaries.major >= RESERVED_CONNECTIONS_MAJOR:
         settings["reserved_connections"] = "100"  # applications must not use up the service's connections
     if any(any(binaries.bin.parent.glob(f"{lib}/pg_stat_statements.*")) for lib in ("lib", "lib/postgresql")):
@@ -522,6 +537,9 @@ class EmbeddedServer:
         self._is_released = True
         home = Home(self.home)
         with self._files:
+            with suppress(OSError):  # If the directory was moved, its old path may belong to another server.
+                if not _is_same_file(self._hold, home.root / "lock" / "holders"):
+                    home = Home(Path(f"/proc/self/fd/{self._hold}").resolve(strict=True).parents[1])
             fcntl.flock(self._hold, fcntl.LOCK_UN)  # Unlock first, so that one of several exiting processes can lock.
             if not try_lock(self._hold):
                 return False
@@ -530,6 +548,10 @@ class EmbeddedServer:
         if not is_stopped:
             self._log.error("embedded_database_does_not_stop", home=str(home.root), log_file=str(home.log_file))
         return is_stopped
+
+
+def _is_same_file(descriptor: int, path: Path) -> bool:
+    return exists(path) and os.path.samestat(os.fstat(descriptor), path.stat())
 
 
 def find_libpq_variables() -> list[str]:
@@ -643,6 +665,10 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
         major = int((home.data / "PG_VERSION").read_bytes()) if exists(home.data) else None
     except (OSError, ValueError):
         raise StartupError(f"{home.data} is not a PostgreSQL cluster. Move it or choose another --data-dir.") from None
+    is_recovery = exists(home.data / "recovery.signal")
+    if exists(home.data / "backup_label") and not (is_recovery or exists(home.data / "standby.signal")):
+        # The server would skip the streamed WAL and keep its timeline, so no process would detect the restore.
+        raise StartupError(f"{home.data} is a base backup without recovery.signal. Add it: see docs/recovery.md.")
     binaries = find_binaries(major)
     log.info("embedded_database_starting", home=str(home.root), version=binaries.version, new=major is None)
     rotate_log(home)
@@ -655,7 +681,8 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
         while (answer := ping(home)) != pq.Ping.OK:
             if not server_lives(home):
                 output = home.log_file.read_bytes()[log_offset:].decode(errors="replace")
-                raise StartupError(f"PostgreSQL did not start: {last_error(output)} (see {home.log_file})")
+                problem = f"PostgreSQL did not start: {last_error(output)} (see {home.log_file})"
+                raise StartupError(f"{problem}. {RECOVERY_ADVICE}" if is_recovery else problem)
             limit = RECOVERY_SECONDS if answer == pq.Ping.REJECT else START_SECONDS
             if time.monotonic() - began > limit:
                 raise StartupError(f"PostgreSQL is not ready after {limit} s. See {home.log_file}.")
