@@ -115,7 +115,7 @@ def test_a_wrong_password_file_is_reported_and_leaves_nothing_running(home: Path
     right = passfile.read_text()
     passfile.write_text("*:*:*:postgres:made-up-secret\n")
     try:
-        with pytest.raises(StartupError, match=r"with the password in .*pgpass.*Put back your copy") as refusal:
+        with pytest.raises(StartupError, match=r"with the password in .*pgpass.*put back your copy") as refusal:
             start(home)
     finally:
         passfile.write_text(right)

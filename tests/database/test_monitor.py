@@ -1,6 +1,7 @@
 """Failures of the embedded database and its disk: the process exits, and a restart finds every acknowledged event."""
 
 import os
+import re
 import resource
 import shutil
 import signal
@@ -182,6 +183,43 @@ def test_a_server_of_a_moved_directory_leaves_its_successor_alone(folder: Path, 
             assert old.release()
             assert not embedded.server_lives(moved)
             assert (home / "data/global/pg_control").read_bytes() == control
+            assert query(successor, "SELECT 1") == [(1,)]
+
+
+def test_a_server_whose_cluster_was_replaced_is_not_joined(home: Path):
+    """Regression: the service acknowledged writes to the old cluster, and they were gone after a restart."""
+    with start(home):
+        old = (home / "data").rename(home / "old")
+        try:
+            with pytest.raises(StartupError, match=r"kill -INT \d+"):
+                start(home).release()
+        finally:
+            old.rename(home / "data")
+
+
+def test_a_missing_cluster_is_not_replaced_by_an_empty_one(home: Path):
+    """Regression: initdb ran while the cluster moved to another disk, and replaced the cluster's password file."""
+    (home / "roles.pgpass").touch()
+    (home / "data").rename(home / "old")
+    with pytest.raises(StartupError, match="Put it back"):
+        start(home).release()
+
+
+def test_new_sessions_survive_a_logout_that_deletes_shared_memory_files(home: Path):
+    with start(home) as server:
+        [[maps]] = query(server, "SELECT pg_read_file('/proc/self/maps')")
+        for file in set(re.findall(r"\S+/PostgreSQL\.\d+", maps)):
+            Path(file).unlink()
+        assert query(server, "SELECT 1") == [(1,)]
+
+
+def test_the_holder_of_a_deleted_directory_does_not_stop_its_successor(home: Path):
+    with start(home) as old:
+        assert embedded.stop_postmaster(Home(home))
+        shutil.rmtree(home)
+        put_made_home(home)
+        with start(home) as successor:
+            old.release()
             assert query(successor, "SELECT 1") == [(1,)]
 
 

@@ -64,9 +64,10 @@ STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's p
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
 RECOVERY_ADVICE = (
     "Check recovery.signal: PostgreSQL's user must be able to enter every folder that leads to the WAL, "
-    "and the target must be a time before the WAL's last commit."
+    "and the target must be a time before the WAL's last commit. For an earlier target, start again from the backup."
 )
 SPACE_ADVICE = "The disk of the data directory is full. Free some space, but delete no file of the database."
+READ_PID = "SELECT split_part(pg_read_file('postmaster.pid', 0, 8, true), chr(10), 1)::int"
 FIND_DATABASE = "SELECT FROM pg_database WHERE datname = 'postseal'"
 
 BUFFERS_VARIABLE = "POSTSEAL_PG_BUFFERS_MB"
@@ -93,6 +94,8 @@ SETTINGS = {
     "password_encryption": "scram-sha-256",
     "max_connections": str(MAX_CONNECTIONS),
     "max_wal_size": "2GB",
+    # Keeps the statistics out of /dev/shm. At logout, systemd deletes the user's files there, and new sessions fail.
+    "min_dynamic_shared_memory": "16MB",
     "timezone": "UTC",
     "log_timezone": "UTC",
     # Statements and error details would put passwords and payloads into the log.
@@ -358,7 +361,7 @@ def _server_command(home: Home, binaries: Binaries, account: Account) -> list[st
     quoted = str(home.run if home.data.is_symlink() else Path("..", home.run.name)).replace('"', '""')
     settings = SETTINGS | {"unix_socket_directories": f'"{quoted}"', "shared_buffers": f"{int(buffers_mb)}MB"}
     if exists(Path("/proc/self/cwd")):
-        # Each checkpoint writes pg_control by this path. After a move, the real path would destroy the next cluster.
+        # With the real path, a moved server would overwrite its successor's pg_control at each checkpoint.
         settings["data_directory"] = "/proc/self/cwd"
     if binaries.major >= RESERVED_CONNECTIONS_MAJOR:
         settings["reserved_connections"] = "100"  # applications must not use up the service's connections
@@ -372,8 +375,11 @@ def _server_command(home: Home, binaries: Binaries, account: Account) -> list[st
 
 def stop_postmaster(home: Home, pid: int | None = None) -> bool:
     """Stop the server and return whether all its processes have exited. `pid` defaults to the recorded postmaster."""
+    is_answering = ping(home) == pq.Ping.OK
+    if is_answering and not (pid or living_pid(home)):  # No process is known that could get the signal.
+        return False
     # A server that is stuck in recovery ignores a fast shutdown.
-    steps = STOP_STEPS_SECONDS if ping(home) == pq.Ping.OK else STUCK_STEPS_SECONDS
+    steps = STOP_STEPS_SECONDS if is_answering else STUCK_STEPS_SECONDS
     for step, seconds in steps:
         signalled = None
         deadline = time.monotonic() + seconds
@@ -507,7 +513,7 @@ def open_home(folder: Path) -> Home:
     for name in ("lock", "log"):
         (home.root / name).mkdir(mode=0o700, exist_ok=True)
     for path in (home.data, home.passfile):  # PostgreSQL and libpq refuse group access
-        close_to_group(path)
+        close_to_group(path, and_others=path == home.data)
     return home
 
 
@@ -537,9 +543,11 @@ class EmbeddedServer:
         self._is_released = True
         home = Home(self.home)
         with self._files:
-            with suppress(OSError):  # If the directory was moved, its old path may belong to another server.
-                if not _is_same_file(self._hold, home.root / "lock" / "holders"):
+            if not _is_same_file(self._hold, home.root / "lock" / "holders"):  # The path may be another server's now.
+                try:
                     home = Home(Path(f"/proc/self/fd/{self._hold}").resolve(strict=True).parents[1])
+                except OSError:
+                    return False  # A server whose directory was deleted exits by itself within a minute.
             fcntl.flock(self._hold, fcntl.LOCK_UN)  # Unlock first, so that one of several exiting processes can lock.
             if not try_lock(self._hold):
                 return False
@@ -586,7 +594,7 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
             advice = SPACE_ADVICE
         elif "password" in reason:
             subject += f" with the password in {files.passfile}"
-            advice = "Put back your copy of that file, or restore a backup into a new --data-dir."
+            advice = "Give that file mode 600, put back your copy of it, or restore a backup into a new --data-dir."
         raise StartupError(f"Cannot use {subject}: {reason}. {advice}") from None
     except OSError as error:
         raise StartupError(f"cannot use {folder}: {error}. Fix this or choose another --data-dir") from None
@@ -600,6 +608,10 @@ def _is_ready(home: Home) -> bool:
     if ping(home) != pq.Ping.OK:
         return False
     with _connect(home) as connection:
+        [[pid]] = connection.execute(READ_PID)
+        if pid and pid != recorded_pid(home):  # Later writes would disappear at the server's next start.
+            advice = f"Stop that server with `kill -INT {pid}`, then try again."
+            raise StartupError(f"{home.data} was moved or replaced while PostgreSQL was running. {advice}")
         return bool(connection.execute(FIND_DATABASE).rowcount)
 
 
@@ -661,14 +673,17 @@ def _ensure_running(home: Home, log: FilteringBoundLogger) -> bool:
 def _start_server(home: Home, log: FilteringBoundLogger) -> None:
     if home.data.is_symlink() and not exists(home.data):  # initdb would replace the cluster's password file
         raise StartupError(f"{home.data} links to a missing directory. Mount its disk, or remove the link.")
+    if not exists(home.data) and exists(home.passfile) and exists(home.root / "roles.pgpass"):
+        advice = f"Put it back. To create an empty database instead, move {home.passfile} away."
+        raise StartupError(f"{home.data} is missing, although this directory has had a database. {advice}")
     try:
         major = int((home.data / "PG_VERSION").read_bytes()) if exists(home.data) else None
     except (OSError, ValueError):
-        raise StartupError(f"{home.data} is not a PostgreSQL cluster. Move it or choose another --data-dir.") from None
+        raise StartupError(f"{home.data} is not a PostgreSQL cluster. Mount its disk, or check --data-dir.") from None
     is_recovery = exists(home.data / "recovery.signal")
     if exists(home.data / "backup_label") and not (is_recovery or exists(home.data / "standby.signal")):
         # The server would skip the streamed WAL and keep its timeline, so no process would detect the restore.
-        raise StartupError(f"{home.data} is a base backup without recovery.signal. Add it: see docs/recovery.md.")
+        raise StartupError(f"{home.data} is a base backup without recovery.signal. Follow docs/recovery.md.")
     binaries = find_binaries(major)
     log.info("embedded_database_starting", home=str(home.root), version=binaries.version, new=major is None)
     rotate_log(home)
