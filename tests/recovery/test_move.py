@@ -260,6 +260,16 @@ async def test_closing_sequences_after_a_forced_move_needs_force(cells: Cells, *
     assert not await floor_needs_force(active, device)
 
 
+async def test_a_timeline_from_a_fast_clock_does_not_replace_a_tenants_restore(cells: Cells) -> None:
+    enrol(cells.source, "sensor")
+    await record_restore(cells.source)
+    execute(cells.source, "UPDATE timelines SET began_at = now() + interval '1 year'")
+    execute(cells.source, "UPDATE tenants SET went_back_at = now()")
+    await cells.move()
+    with as_owner(cells.target) as owner:
+        assert owner.execute("SELECT tenant FROM tenants WHERE went_back_at <= now()").fetchall() == [("acme",)]
+
+
 async def test_the_guard_of_the_floor_after_a_restore_follows_the_tenant(cells: Cells) -> None:
     device = enrol(cells.source, "sensor")
     await cells.move()

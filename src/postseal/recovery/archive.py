@@ -299,9 +299,9 @@ async def archive(
         [[before]] = await cell.query("SELECT now() - %(age)s", age=age)
         await clock.require_agreement(cell.connection)
         archived = {name for (name,) in await cell.query("SELECT DISTINCT tenant FROM archive_parts")}
-    await _require_earlier_parts(storage, archived.intersection(tenants) - fenced)
     if only is not None and not tenants:
         raise AdminError(Reason.NOT_FOUND, f"there is no tenant {only!r}: see `postseal tenant list`")
+    await _require_earlier_parts(storage, (archived.intersection(tenants) or archived) - fenced)
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
     failures: list[str] = []
     for tenant in sorted(set(tenants) - fenced):

@@ -456,8 +456,12 @@ FROM {} AS t WHERE tenant = %(tenant)s
 """
 # Each cell counts its own timelines. A row is behind in the target only if it was behind in the source.
 MAP_TIMELINE: LiteralString = "UPDATE {} SET timeline = CASE WHEN timeline < %(old)s THEN 0 ELSE %(new)s END"
+# The time nearest to the present counts, as in `find_rollback`.
 KEEP_ROLLBACK: LiteralString = """
-UPDATE tenants SET went_back_at = greatest(went_back_at, %(at)s) WHERE tenant = %(tenant)s
+UPDATE tenants SET went_back_at = (
+    SELECT at FROM (VALUES (went_back_at), (%(at)s::timestamptz)) AS losses (at)
+    ORDER BY abs(date_part('epoch', at) - date_part('epoch', now())) LIMIT 1
+) WHERE tenant = %(tenant)s
 """
 IDENTITY_COLUMNS: LiteralString = """
 SELECT relname, attname, pg_get_serial_sequence(relname::text, attname)
