@@ -1,6 +1,7 @@
 """`postseal key` for device keys and tenant signing keys."""
 
 import json
+import time
 from itertools import count
 from pathlib import Path
 
@@ -168,6 +169,18 @@ def test_removing_a_signing_key_warns_of_devices_that_missed_its_rotation(
     for options in (["--dry-run"], []):
         ran = commands("key", "remove", "acme", keyid, *options)
         assert (ran.code, "not seen since this key was replaced: 1." in ran.err) == (0, not is_revoked)
+
+
+def test_the_removal_check_of_a_retiring_signing_key_looks_past_the_overlap(commands: Cli, access: Access) -> None:
+    """Regression: the date was 90 days too early, and no device seemed to be at risk."""
+    keyid = commands("key", "create", "acme", "--json").document["keyid"]
+    enrol(access, "away")
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO presence SELECT tenant, device, 'apollo', now() - interval '1 day' FROM devices")
+    commands("key", "rotate", "acme")
+    ran = commands("key", "remove", "acme", keyid, "--dry-run", "--json")
+    assert round((json.loads(ran.out)["freeAtMs"] / 1_000 - time.time()) / 86_400) == 97
+    assert "not seen since this key was replaced: 1." in ran.err
 
 
 @pytest.mark.parametrize("verb", ["revoke", "retire"])

@@ -569,7 +569,7 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
     for blocker in blockers:
         message = MESSAGES[blocker.kind].format(place=blocker.place, until=_time(_ms(blocker.until)))
         check.blockers.append(RemovalBlocker(blocker.kind, blocker.place, _ms(blocker.until), message))
-    if key.device is None and key.state is KeyState.VERIFY_ONLY:  # The key signs the key set until it is removed.
+    if key.device is None and key.state in (KeyState.RETIRING, KeyState.VERIFY_ONLY):  # It still signs the key set.
         [absent] = await operator.fetch(int, COUNT_ABSENT, since=key.changed_at)
         if absent:
             operator.warnings.add(
@@ -581,7 +581,7 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
 
 def find_blockers(operator: Operator, key: StoredKey, uses: Sequence[Use] = (), *, on_hold: bool) -> list[Blocker]:
     """Return the blockers of a removal. `find_retained` checks retained envelopes separately."""
-    last_used_at = max((use.last_at for use in uses), default=None) if key.device else key.ended_at
+    last_used_at = max((use.last_at for use in uses), default=None) if key.device else key.ended_at or key.accept_until
     on_hold = on_hold and (key.device is None or bool(uses))  # An unused device key verifies no retained payload.
     window, now = timedelta(seconds=operator.settings.key_window_s), key.read_at
     last_used_at = last_used_at and min(last_used_at, LATEST - window)  # Adding the window must not overflow.
