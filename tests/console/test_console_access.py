@@ -113,6 +113,7 @@ def test_signing_out_ends_a_copied_cookie(site: ConsoleSite):
 
 def test_a_failed_sign_out_says_that_the_session_remains(site: ConsoleSite, monkeypatch: pytest.MonkeyPatch):
     visitor = site.sign_in()
+    assert "may still be signed in" in visitor.post("/sign-out", csrf="").text
     monkeypatch.setattr("postseal.console.sessions.Sessions.end", Mock(side_effect=Unavailable("an outage")))
     assert "may still be signed in" in visitor.post("/sign-out").text
 

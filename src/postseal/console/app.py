@@ -248,8 +248,8 @@ class Console:
                 raise
             await self._sessions.end(cookie)
         except (Refused, Unavailable) as error:
-            error.add_note("You may still be signed in. Sign out again later, or delete this site's cookies.")
-            return await self._refuse(request, error)
+            advice = "you may still be signed in: sign out again, or delete this site's cookies"
+            return await self._refuse(request, error, warning=advice)
         return redirect("/sign-in", (b"set-cookie", f"{COOKIE}=; Max-Age=0; {COOKIE_ATTRIBUTES}".encode()))
 
 

@@ -271,7 +271,7 @@ class Repeated(Refused):
 
     def __init__(self) -> None:
         problem = "this request was already submitted, perhaps by a browser or a proxy"
-        super().__init__(Reason.CONFLICT, f"{problem}: check whether the change was made")
+        super().__init__(Reason.CONFLICT, f"{problem}. It may have failed: check whether the change was made")
 
 
 async def record_event(
