@@ -52,6 +52,31 @@ def test_a_terminal_is_asked_before_the_home_becomes_another_device(
     assert device("init", tenant, "d3", "--code", invite("d3"), "--yes").out.startswith("d3 of ")
 
 
+def test_a_terminal_is_asked_before_the_url_changes(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(own_device, "_is_interactive", lambda: True)
+    assert "at http://127.0.0.1:1?" in device("init", "--url", "http://127.0.0.1:1", "--code", "c", stdin="\n").err
+
+
+def test_a_script_must_confirm_another_tenant(device: Machine):
+    """Regression: a second job took over a shared runner's home, and the first job's events reached its tenant."""
+    assert "add --yes" in device("init", "globex", "d1", "--code", "c").why
+    assert "the code is not for d1 of globex" in device("init", "globex", "d1", "--code", "c", "--yes").why
+
+
+@pytest.mark.parametrize("command", ["status", "outbox list"])
+def test_advice_names_the_home_if_the_default_is_another_device(device: Machine, command: str):
+    """Regression: the advised `outbox drop 1` deleted an event of the default home."""
+    (other := device.home.with_name("other")).joinpath("keys").mkdir(parents=True)
+    for default in (device.home, other, other / "missing"):
+        ran = Machine(default)(*command.split(), "--home", device.home)
+        assert (f"--home {device.home}" in ran.err) is (default == other)
+
+
+def test_an_empty_variable_does_not_select_the_default_home():
+    with pytest.raises(own_device.DeviceError, match="empty"):
+        own_device.Home(environment={"POSTSEAL_DEVICE_HOME": ""})
+
+
 def test_a_url_with_the_api_version_is_explained(machine: Machine, service: Service):
     assert "adds /v1 itself" in machine("init", "acme", "d1", "--url", f"{service.url}/v1/", "--code", "c").why
 

@@ -615,6 +615,13 @@ def test_a_refused_media_type_points_to_a_proxy(cli: Cli, url: str, tenant: str)
     assert "application/json. Look for a proxy that changes Content-Type" in why
 
 
+def test_a_services_variables_stop_a_change_on_the_database(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: with the URL and the credential of staging, a command retired a device in production."""
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
+    monkeypatch.setenv("POSTSEAL_URL", "https://staging.example")
+    assert "name the service with --service-url" in cli("device", "retire", "acme", "ci").why
+
+
 def test_a_bulk_change_that_a_move_ends_may_be_partly_done(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
     fenced = problem("unavailable", retryable=True, detail="another release's wording", tenantFenced=True)

@@ -9,6 +9,7 @@ import json
 import logging
 import os
 import select
+import shlex
 import signal
 import sys
 import time
@@ -31,7 +32,7 @@ from postseal.device.commands import Handler
 from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.home import TRANSPORT, Condition, Home, condition_log, read_stamp_age_s
-from postseal.device.http import HttpClient, Session
+from postseal.device.http import HttpClient, Session, is_allowed_url
 from postseal.device.identity import Identity, KeyStore, read_identity
 from postseal.device.repair import can_repair, list_losses
 from postseal.device.report import NO_RECEIVER, START_ADVICE, send_fault_from_snapshot
@@ -90,6 +91,7 @@ def run(words: Sequence[str]) -> None:
         # Tracing starts first, because the home's owner may have no access to its libraries.
         is_traced = args.handler in (_sync, _receive)
         with one_line_errors(), tracing.enabled("postseal-device") if is_traced else nullcontext():
+            _warn_of_default_home(args)
             _become_owner(args)
             try:
                 args.handler(args)
@@ -102,6 +104,15 @@ def run(words: Sequence[str]) -> None:
     except BrokenPipeError:
         discard_stdout()
         sys.exit(1)
+
+
+def _warn_of_default_home(args: Namespace) -> None:
+    """Warn if the commands in this command's advice would act on another device, because they lack --home."""
+    if args.home and args.handler in (_status, _list) and not args.as_json:
+        with suppress(DeviceError, OSError):
+            default, own = Home(), Home(args.home).root
+            if not (default.is_new() or default.root.samefile(own)):
+                say(f"add `--home {shlex.quote(str(own))}` to each command below: the default home is another device")
 
 
 def _become_owner(args: Namespace) -> None:
@@ -170,7 +181,7 @@ def parser() -> ArgumentParser:
     option("--skip-sync", action="store_true", help="Change the name, tenant or service without a last sync.")
     option("--restored", action="store_true", help="Confirm that the service is this device's, restored from a backup.")
     option("--recover", action="store_true", help="Resume after this device was restored or cloned. Needs no code.")
-    option("--yes", action="store_true", help="Do not ask on a terminal before changing the name or tenant.")
+    option("--yes", action="store_true", help="Change the name, tenant or URL without asking.")
 
     option = add("send", _send)
     option("kind", metavar="KIND", help="heartbeat, task-status, … or a custom kind.")
@@ -250,6 +261,18 @@ def _is_interactive() -> bool:
     return os.isatty(0) and os.isatty(2)
 
 
+def _confirm_replacement(home: Home, old: Identity, url: str, tenant: str, device: str) -> None:
+    """Exit unless the change is intended. Scripts that still use this home would send to the new tenant."""
+    was, becomes = f"{old.device} of {old.tenant}", f"{device} of {tenant}"
+    if url.rstrip("/") != old.url.rstrip("/") and is_allowed_url(url):  # A refused URL may contain a login.
+        was, becomes = f"{was} at {old.url}", f"{becomes} at {url}"
+    problem = f"{home.root} is {was}. A second device needs its own --home."
+    if was != becomes and _is_interactive():
+        confirm(f"{problem} Replace {was} with {becomes}?")
+    elif tenant != old.tenant:
+        fail(f"{problem} To move this home to the tenant {tenant}, add --yes.")
+
+
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
     """Return whether this is a boot script's repeat: a fleet code that has changed nothing, without --restored."""
     keys = KeyStore(home)  # Open it before --keyring takes effect, so that a missing library cannot stop the undo.
@@ -261,8 +284,8 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE")
     was, becomes = old and f"{old.device} of {old.tenant}", "{device} of {tenant}".format_map(target)
     is_renamed = was not in (None, becomes) and not (is_fleet_code or args.restored)  # Neither of these can rename.
-    if is_renamed and not args.yes and _is_interactive():
-        confirm(f"{home.root} is {was}. A second device needs its own --home. Replace {was} with {becomes}?")
+    if old and not (args.yes or is_fleet_code or args.restored):
+        _confirm_replacement(home, old, **target)
     home.create()
     is_repeat = old is not None and is_fleet_code and not args.restored
     if enables_keyring := args.keyring and not exists(home.keyring):
@@ -623,7 +646,7 @@ def _print(args: Namespace, document: Any, text: str) -> None:
 
 @contextmanager
 def _optional_output() -> Generator[None]:
-    """Continue if stdout fails. After a failure, a script would repeat the change or not start its application."""
+    """Continue if stdout fails. A nonzero exit code would make a script repeat the change."""
     try:
         yield
     except OSError as error:

@@ -286,7 +286,7 @@ def _failure(command: Document) -> str | None:
         return f"the command is {command['state']} without a result. {deliveries.MAY_HAVE_RUN}"
     if command["done"]:
         return f"the command did not succeed: it is {command['state']}"
-    return "the device has not answered yet: check later with `postseal command show`"
+    return "the device has not answered yet. Do not send the command again: check it later with `postseal command show`"
 
 
 @operation(

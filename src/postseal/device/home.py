@@ -235,10 +235,12 @@ class Home:
     """The private directory of one device. It may not exist yet."""
 
     def __init__(self, folder: Path | str | None = None, environment: Mapping[str, str] = os.environ) -> None:
-        if folder == "":  # An unset variable must not select the working directory.
-            raise HomeUnusable("the home's path is empty", "Name a folder, or omit the path to use the default home.")
+        folder = environment.get(HOME_VARIABLE) if folder is None else folder
+        if folder == "":  # An unset shell variable must not select the working directory or another device's home.
+            advice = f"Name a folder. To use the default home, omit the path and unset {HOME_VARIABLE}."
+            raise HomeUnusable("the home's path is empty", advice)
         if folder is None:
-            folder = environment.get(HOME_VARIABLE) or system.state_folder(environment) / "postseal" / "device"
+            folder = system.state_folder(environment) / "postseal" / "device"
         try:
             self.root = Path(folder).expanduser().absolute()  # The application may change its working directory.
         except RuntimeError:
