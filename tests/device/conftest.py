@@ -59,6 +59,7 @@ def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "MAX_QUEUE_S", 600.0)
     monkeypatch.setattr(sync, "ROUND_S", 600.0)
     monkeypatch.setattr(sender, "LATER_EVENTS_S", 600.0)
+    monkeypatch.setattr("postseal.device.enrolment.OUTAGE_WAIT_S", 0.0)
     monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.002)
     monkeypatch.setattr(http, "LIMIT_WAIT_S", 0.0)
     monkeypatch.setattr(http, "NOTABLE_DELAY_S", 600.0)

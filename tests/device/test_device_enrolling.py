@@ -2,6 +2,7 @@
 
 import itertools
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -601,11 +602,11 @@ def test_enrolment_waits_while_its_address_is_over_the_limit(
     assert opened(tmp_path / "home").send("heartbeat", beat(1)).sequence == 1
 
 
-def test_enrolment_outlasts_a_restart_of_the_service(
+def test_enrolment_outlasts_a_short_outage_behind_a_proxy(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
     code, charge, faults = plane.invite("sensor"), Authenticator.charge, [Unavailable("the database is down")]
-    responses = iter([answer("502 X", b"<html>")])
+    responses = (answer(f"{status} X", b"<html>") for status in (502, 502, 504))
 
     async def fail_once(authenticator: Authenticator, peer: str, **options: bool) -> str:
         if faults:
@@ -615,7 +616,13 @@ def test_enrolment_outlasts_a_restart_of_the_service(
     monkeypatch.setattr(Authenticator, "charge", fail_once)
     with listening(between(plane.url, lambda _: next(responses, None))) as port:
         url = f"http://127.0.0.1:{port}"
-        enrolment.enrol(Home(tmp_path / "home"), url=url, tenant=plane.tenant, device="sensor", code=code)
+        init = partial(
+            enrolment.enrol, Home(tmp_path / "home"), url=url, tenant=plane.tenant, device="sensor", code=code
+        )
+        with pytest.raises(Unreachable, match="502"):  # The `timing` fixture allows no wait.
+            init()
+        monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", 600.0)
+        init()
     assert opened(tmp_path / "home").send("heartbeat", beat(1)).sequence == 1
 
 

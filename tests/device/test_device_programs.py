@@ -127,19 +127,20 @@ def test_a_program_sends_from_its_receivers_home(plane: Plane, home: Path, monke
     with receiving(home, script=shlex.join([sys.executable, "-c", send])) as process:
         assert process.wait(WAIT_LIMIT_S) == 0
     assert not any(stream.pending for stream in Device.inspect(default).streams)
+    assert Device.inspect(home).rejected == 1  # The service has received the event, and does not know its kind.
 
 
 CLOSED_PIPE = "reading, writing = os.pipe(); os.close(reading); os.dup2(writing, 1)"
 FULL_DISK = """
 import types
 os.dup2(os.open(f"{os.path.dirname(home)}/runs", os.O_RDONLY), 1)
-os.fstatvfs = lambda _: types.SimpleNamespace(f_blocks=1, f_bavail=0)"""
+os.fstatvfs = lambda _: types.SimpleNamespace(f_blocks=1, f_bavail=0, f_bfree=0)"""
 
 
 @pytest.mark.parametrize("setup", [CLOSED_PIPE, FULL_DISK], ids=["closed pipe", "full disk"])
 def test_a_broken_log_does_not_repeat_a_program(plane: Plane, home: Path, setup: str):
     plane.deliver("sensor")
-    with receiving(home, script="echo done", setup=setup) as process:
+    with receiving(home, script="echo done && echo done >&2", setup=f"{setup}; os.dup2(1, 2)") as process:
         assert process.wait(WAIT_LIMIT_S) == 0
     assert plane.states("sensor") == ["delivered"]
 

@@ -27,6 +27,7 @@ from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 MAX_RESULT_CHARACTERS = 1 << 20  # A result of this size is already too large to send.
+INTERNAL_BLOCKS = 4_096  # On ext4, even root cannot use the last free blocks.
 
 _programs: set[int] = set()  # The process ids of the running `--exec` programs.
 _starting = threading.Lock()  # Held from the start of a program until it is in `_programs`.
@@ -134,7 +135,8 @@ def _choose_output(descriptor: int) -> int | None:
     with suppress(OSError):
         if stat.S_ISREG(os.fstat(descriptor).st_mode):
             disk = os.fstatvfs(descriptor)
-            return subprocess.DEVNULL if disk.f_blocks and not disk.f_bavail else None
+            has_room = disk.f_bavail or (os.geteuid() == 0 and disk.f_bfree > INTERNAL_BLOCKS)
+            return subprocess.DEVNULL if disk.f_blocks and not has_room else None
     faults = select.poll()
     faults.register(descriptor, select.POLLERR | select.POLLHUP)
     return subprocess.DEVNULL if faults.poll(0) else None

@@ -86,6 +86,13 @@ def full_of_results_condition(projects: set[str]) -> Condition:
     return Condition("commands", OutboxFull.code, text, "Let the device upload the results, or free some space.")
 
 
+def _name_cause(error: Exception) -> str:
+    """Describe a handler's error without its text, which may contain a secret."""
+    if isinstance(code := getattr(error, "returncode", None), int):
+        return f"signal {-code}" if code < 0 else f"exit code {code}"
+    return type(error).__name__
+
+
 class Dispatcher:
     """Turns a device's leased deliveries into verdicts. The caller holds the `receiving` lock."""
 
@@ -139,9 +146,7 @@ class Dispatcher:
             if isinstance(error, HomeUnusable | HandlerUnusable):
                 self.failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
             else:
-                exit_code = getattr(error, "returncode", None)  # The error's text may contain a secret.
-                cause = f"exit code {exit_code}" if isinstance(exit_code, int) else type(error).__name__
-                problem = f"the application's handler fails ({cause})"
+                problem = f"the application's handler fails ({_name_cause(error)})"
                 advice = "Unless the command has ended since, the service retries it. See the application's log."
                 self.failures.report(delivery, "handler_failed", problem, advice)
             report.deferred += 1

@@ -50,7 +50,7 @@ from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
 RATE_LIMIT_WAIT_S = 300.0
-OUTAGE_WAIT_S = 30.0  # A restart of the service must not fail an unattended installation.
+OUTAGE_WAIT_S = 30.0  # After a 502, 503 or 504. A failed connection is not repeated, because the URL may be wrong.
 CHECK_WAIT_S = 10.0  # The longest wait for a request that only checks an enrolled home. A boot may wait for it.
 READ_REPEATS = 5
 READ_REPEATS_S = 10.0  # A read that still fails after this long is not repeated.
@@ -545,7 +545,7 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
         """Pause and return True if the request should be repeated."""
         if status == HTTPStatus.TOO_MANY_REQUESTS:
             cause, limit_s = "too many enrolments come from this address", RATE_LIMIT_WAIT_S
-        elif status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE):
+        elif status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT):
             cause, limit_s = "the service is unavailable", OUTAGE_WAIT_S
         else:
             return False
