@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -186,14 +187,21 @@ def test_a_server_of_a_moved_directory_leaves_its_successor_alone(folder: Path, 
             assert query(successor, "SELECT 1") == [(1,)]
 
 
-def test_a_server_whose_cluster_was_replaced_is_not_joined(home: Path):
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_a_server_whose_cluster_was_replaced_is_not_joined(home: Path, *, is_copied: bool):
     """Regression: the service acknowledged writes to the old cluster, and they were gone after a restart."""
     with start(home):
         old = (home / "data").rename(home / "old")
         try:
+            if is_copied:
+                (home / "data").mkdir()
+                shutil.copy2(old / "postmaster.pid", home / "data")
+                until(lambda: time.time() > (old / "PG_VERSION").stat().st_ctime + 1.1)  # The server reports seconds.
+                shutil.copy2(old / "PG_VERSION", home / "data")
             with pytest.raises(StartupError, match=r"kill -INT \d+"):
                 start(home).release()
         finally:
+            shutil.rmtree(home / "data", ignore_errors=True)
             old.rename(home / "data")
 
 
@@ -208,7 +216,9 @@ def test_a_missing_cluster_is_not_replaced_by_an_empty_one(home: Path):
 def test_new_sessions_survive_a_logout_that_deletes_shared_memory_files(home: Path):
     with start(home) as server:
         [[maps]] = query(server, "SELECT pg_read_file('/proc/self/maps')")
-        for file in set(re.findall(r"\S+/PostgreSQL\.\d+", maps)):
+        files = set(re.findall(r"\S+/PostgreSQL\.\d+", maps))
+        assert files
+        for file in files:
             Path(file).unlink()
         assert query(server, "SELECT 1") == [(1,)]
 

@@ -63,11 +63,15 @@ MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
 RECOVERY_ADVICE = (
-    "Check recovery.signal: PostgreSQL's user must be able to enter every folder that leads to the WAL, "
-    "and the target must be a time before the WAL's last commit. For an earlier target, start again from the backup."
+    "Check recovery.signal. The WAL folder must have files, and PostgreSQL's user must be able to read them all. "
+    "The target must be a time before the last commit. To choose an earlier target, start again from the backup."
 )
 SPACE_ADVICE = "The disk of the data directory is full. Free some space, but delete no file of the database."
-READ_PID = "SELECT split_part(pg_read_file('postmaster.pid', 0, 8, true), chr(10), 1)::int"
+# A copy of a running cluster has the same postmaster.pid, but its files have later change times.
+IDENTIFY_CLUSTER = """
+SELECT split_part(pg_read_file('postmaster.pid', 0, 8, true), chr(10), 1)::int, change
+FROM pg_stat_file('PG_VERSION', true)
+"""
 FIND_DATABASE = "SELECT FROM pg_database WHERE datname = 'postseal'"
 
 BUFFERS_VARIABLE = "POSTSEAL_PG_BUFFERS_MB"
@@ -159,7 +163,7 @@ class Account:
         *,
         output: IO[bytes] | int,
         keep_fds: Sequence[int] = (),
-        cwd: str | Path = "/",
+        cwd: str | Path = "/",  # The account may have no access to our working directory.
         **variables: str,
     ) -> subprocess.Popen[bytes]:
         """Start `command` in a new session, with additional environment `variables`."""
@@ -170,7 +174,7 @@ class Account:
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
-            cwd=cwd,  # the account may have no access to our working directory
+            cwd=cwd,
             env=inherited | variables,
             pass_fds=keep_fds,
             start_new_session=True,
@@ -608,11 +612,18 @@ def _is_ready(home: Home) -> bool:
     if ping(home) != pq.Ping.OK:
         return False
     with _connect(home) as connection:
-        [[pid]] = connection.execute(READ_PID)
-        if pid and pid != recorded_pid(home):  # Later writes would disappear at the server's next start.
-            advice = f"Stop that server with `kill -INT {pid}`, then try again."
-            raise StartupError(f"{home.data} was moved or replaced while PostgreSQL was running. {advice}")
+        _require_own_cluster(home, connection)
         return bool(connection.execute(FIND_DATABASE).rowcount)
+
+
+def _require_own_cluster(home: Home, connection: psycopg.Connection) -> None:
+    """Refuse a server that no longer uses `home.data`. Its writes would be missing after the next start."""
+    [[pid, changed_at]] = connection.execute(IDENTIFY_CLUSTER)
+    if not (pid and changed_at):  # The cluster was deleted, so the server is about to exit.
+        return
+    if pid != recorded_pid(home) or changed_at.timestamp() != (home.data / "PG_VERSION").stat().st_ctime_ns // 10**9:
+        advice = f"If it still runs, stop it with `kill -INT {pid}`. The original folder has its latest writes."
+        raise StartupError(f"{home.data} was moved or replaced while PostgreSQL was running. {advice}")
 
 
 def _make_ready(home: Home, log: FilteringBoundLogger) -> bool:
@@ -674,7 +685,7 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
     if home.data.is_symlink() and not exists(home.data):  # initdb would replace the cluster's password file
         raise StartupError(f"{home.data} links to a missing directory. Mount its disk, or remove the link.")
     if not exists(home.data) and exists(home.passfile) and exists(home.root / "roles.pgpass"):
-        advice = f"Put it back. To create an empty database instead, move {home.passfile} away."
+        advice = f"Put it back. To restore a backup or create an empty database, move {home.passfile} away."
         raise StartupError(f"{home.data} is missing, although this directory has had a database. {advice}")
     try:
         major = int((home.data / "PG_VERSION").read_bytes()) if exists(home.data) else None
