@@ -620,6 +620,7 @@ def test_a_services_variables_stop_a_change_on_the_database(cli: Cli, monkeypatc
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
     monkeypatch.setenv("POSTSEAL_URL", "https://staging.example")
     assert "name the service with --service-url" in cli("device", "retire", "acme", "ci").why
+    assert "is set: unset the variable" in cli("key", "rotate", "acme").why
 
 
 def test_a_bulk_change_that_a_move_ends_may_be_partly_done(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:

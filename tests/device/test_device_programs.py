@@ -9,11 +9,13 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from plane import Plane, program
 
 from family import stat_of
+from postseal.cli import exec_handler
 from postseal.device import Device
 from postseal.device.system import child_options, kill_child
 from until import WAIT_LIMIT_S, until
@@ -143,6 +145,16 @@ def test_a_broken_log_does_not_repeat_a_program(plane: Plane, home: Path, setup:
     with receiving(home, script="echo done && echo done >&2", setup=f"{setup}; os.dup2(1, 2)") as process:
         assert process.wait(WAIT_LIMIT_S) == 0
     assert plane.states("sensor") == ["delivered"]
+
+
+@pytest.mark.parametrize(("uid", "output"), [(0, None), (1000, subprocess.DEVNULL)])
+def test_only_root_logs_into_a_disks_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uid: int, output: int | None
+):
+    with monkeypatch.context() as patched, (tmp_path / "runs").open("w") as log:
+        patched.setattr(os, "geteuid", lambda: uid)
+        patched.setattr(os, "fstatvfs", lambda _: SimpleNamespace(f_blocks=10**6, f_bavail=0, f_bfree=50_000))
+        assert exec_handler._choose_output(log.fileno()) == output
 
 
 def test_a_prompt_fails_instead_of_suspending_the_program(plane: Plane, home: Path):

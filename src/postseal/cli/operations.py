@@ -353,9 +353,10 @@ def _runner(
             raise BadParameter("--credential-file requires --service-url")
         # With a credential set, the user probably meant a remote service. Run locally, the command could change all
         # tenants, or take the service's `--url` for a receiver's URL. POSTSEAL_URL does not select a service.
-        is_risky = tenant is None or "url" in operation.fields or os.environ.get("POSTSEAL_URL")
-        if operation.method == "POST" and operation.paths and is_risky and os.environ.get("POSTSEAL_CREDENTIAL"):
-            fail("POSTSEAL_CREDENTIAL is set: name the service with --service-url, or unset it to use the database")
+        is_risky = os.environ.get("POSTSEAL_URL") or (operation.paths and (tenant is None or "url" in operation.fields))
+        if operation.method == "POST" and is_risky and os.environ.get("POSTSEAL_CREDENTIAL"):
+            remote = "name the service with --service-url, or " if operation.paths else ""
+            fail(f"POSTSEAL_CREDENTIAL is set: {remote}unset the variable to use the database")
         yield partial(_run_locally, session, tenant)
     elif operation.paths:
         with closing(RemoteService(url, credential_file, tenant)) as service:

@@ -112,7 +112,7 @@ def _warn_of_default_home(args: Namespace) -> None:
         with suppress(DeviceError, OSError):
             default, own = Home(), Home(args.home).root
             if not (default.is_new() or default.root.samefile(own)):
-                say(f"add `--home {shlex.quote(str(own))}` to each command below: the default home is another device")
+                say(f"the default home is another device: add `--home {shlex.quote(str(own))}` to any advised command")
 
 
 def _become_owner(args: Namespace) -> None:
