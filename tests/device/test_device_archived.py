@@ -20,6 +20,7 @@ WHERE tenant = %s ORDER BY sequence
 def sweep_and_archive(plane: Plane, folder: Path) -> int:
     plane.query("DELETE FROM payloads WHERE tenant = %s AND delivery IS NULL")
     plane.query("DELETE FROM feed_ranges WHERE tenant = %s")
+    (folder / plane.tenant).mkdir()  # Other tenants of this database have their archives elsewhere.
     return asyncio.run(archive(plane.access, Folder(folder), timedelta(0), "os:ada", only=plane.tenant)).identities
 
 

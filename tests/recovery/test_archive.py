@@ -621,7 +621,7 @@ async def test_an_empty_mount_point_is_not_taken_for_the_archive(history: Histor
     with pytest.raises(StorageError, match="none of the earlier parts"):
         await history.archive()
     enrol(history.access, tenant="beta")
-    with pytest.raises(StorageError, match="none of the earlier parts"):  # Its folder would satisfy later checks.
+    with pytest.raises(StorageError, match=r"none of the earlier parts.*/beta/"):
         await archive.archive(history.access, await history.open(), timedelta(days=8), "os:ada", only="beta")
     (history.folder / "acme").mkdir()
     assert (await history.archive()).audit_events == 1

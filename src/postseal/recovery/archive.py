@@ -301,7 +301,10 @@ async def archive(
         archived = {name for (name,) in await cell.query("SELECT DISTINCT tenant FROM archive_parts")}
     if only is not None and not tenants:
         raise AdminError(Reason.NOT_FOUND, f"there is no tenant {only!r}: see `postseal tenant list`")
-    await _require_earlier_parts(storage, (archived.intersection(tenants) or archived) - fenced)
+    expected = sorted(archived.intersection(tenants) - fenced)
+    if only and only not in archived | fenced and archived - fenced:  # A first part may go to a location of its own.
+        expected = [only, *sorted(archived - fenced)]
+    await _require_earlier_parts(storage, expected)
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
     failures: list[str] = []
     for tenant in sorted(set(tenants) - fenced):
@@ -325,10 +328,10 @@ async def archive(
     return totals
 
 
-async def _require_earlier_parts(storage: Storage, tenants: set[str]) -> None:
-    """Raise StorageError if no archived tenant has a folder, as in an empty mount point or a mistyped prefix."""
+async def _require_earlier_parts(storage: Storage, tenants: list[str]) -> None:
+    """Raise StorageError if none of `tenants` has a folder, as in an empty mount point or a mistyped prefix."""
     refusal = None
-    for tenant in sorted(tenants):
+    for tenant in tenants:
         try:
             if await storage.has_folder(tenant):
                 return
@@ -339,7 +342,7 @@ async def _require_earlier_parts(storage: Storage, tenants: set[str]) -> None:
     if tenants:
         raise StorageError(
             f"{storage.location} has none of the earlier parts. Check --to, mount the archive's disk, or copy the "
-            f"parts here. If they were deleted on purpose, create the folder {storage.location}/{min(tenants)}/."
+            f"parts here. To use this location without them, create the folder {storage.location}/{tenants[0]}/."
         )
 
 
