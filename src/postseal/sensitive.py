@@ -20,7 +20,7 @@ SENSITIVE = (
 # The frame of a coroutine has no link to its caller, so the NATS library is named too.
 OWN_PACKAGES: Final = ("postseal", "nats")
 # These functions call the application's handlers and iterators, and pass no secret to a library.
-CALLERS_OF_APPLICATION: Final = ("dispatch", "_Reader._take", "Device.send_all", "Commands.send_many")
+CALLERS_OF_APPLICATION: Final = ("call_handler", "_Reader._take", "Device.send_all", "Commands.send_many")
 
 
 def hides_locals(function: Callable[P, T]) -> Callable[P, T]:

@@ -21,7 +21,7 @@ from ports import free_port
 from postseal.consumer import AsyncCommands, AsyncFeed, Commands, Feed, Trimmed
 from postseal.delivery.push.secrets import SignatureInvalid, Verifier
 from postseal.device import Device, system
-from postseal.device.commands import dispatch
+from postseal.device.commands import call_handler
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.identity import read_identity
@@ -197,7 +197,7 @@ def test_a_lambda_is_not_mistaken_for_the_signal_handler():
     previous = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(1))
     try:
         with pytest.raises(SystemExit) as raised:
-            dispatch(lambda _: sys.exit(2), Mock())
+            call_handler(lambda _: sys.exit(2), Mock())
         assert not system.is_interruption(raised.value)
     finally:
         signal.signal(signal.SIGUSR1, previous)

@@ -551,7 +551,7 @@ class EmbeddedServer:
                 try:
                     home = Home(Path(f"/proc/self/fd/{self._hold}").resolve(strict=True).parents[1])
                 except OSError:
-                    return False  # A server whose directory was deleted exits by itself within a minute.
+                    return False  # A server whose directory was deleted exits by itself.
             fcntl.flock(self._hold, fcntl.LOCK_UN)  # Unlock first, so that one of several exiting processes can lock.
             if not try_lock(self._hold):
                 return False
@@ -622,7 +622,7 @@ def _require_own_cluster(home: Home, connection: psycopg.Connection) -> None:
     if not (pid and changed_at):  # The cluster was deleted, so the server is about to exit.
         return
     if pid != recorded_pid(home) or changed_at.timestamp() != (home.data / "PG_VERSION").stat().st_ctime_ns // 10**9:
-        advice = f"If it still runs, stop it with `kill -INT {pid}`. The original folder has its latest writes."
+        advice = f"Stop that server with `kill -INT {pid}`. The original folder has its latest writes."
         raise StartupError(f"{home.data} was moved or replaced while PostgreSQL was running. {advice}")
 
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from postseal.device.claims import MAX_WAIT_S
-from postseal.device.commands import Command, Handlers, dispatch
+from postseal.device.commands import Command, Handlers, call_handler
 from postseal.device.dispatch import ReceiveReport
 from postseal.device.home import HomeReplaced
 from postseal.device.http import Backoff, HttpClient
@@ -188,7 +188,7 @@ class Background:
         def handle(command: Command) -> object:
             self.served.set()
             try:
-                return dispatch(handler, command)
+                return call_handler(handler, command)
             except Exception:
                 raise
             except BaseException as error:  # SystemExit would end only this thread, not the program.

@@ -67,7 +67,7 @@ Handlers = Handler | Mapping[str, Handler]
 """One function for all commands, or a function for each kind."""
 
 
-def dispatch(handlers: Handlers, command: Command) -> object:
+def call_handler(handlers: Handlers, command: Command) -> object:
     """Call the handler of the command's kind. Raises Reject if there is none."""
     handler = handlers if callable(handlers) else handlers.get(command.kind)
     if handler is None:
@@ -100,7 +100,7 @@ def _exit_child(error: BaseException | None) -> NoReturn:
 def run_handler(handlers: Handlers, command: Command) -> Event:
     """Handle a command and return its result event. Any exception means that the command must be retried."""
     try:
-        result = {"status": "succeeded", **_describe_value(command, dispatch(handlers, command))}
+        result = {"status": "succeeded", **_describe_value(command, call_handler(handlers, command))}
     except Reject as error:
         rejection = Reject(error.code, error.text)  # A subclass may have skipped the checks of the constructor.
         advice = ". Add a handler for this kind, and send a new command." if rejection.code == "unknown_kind" else ""
