@@ -63,6 +63,15 @@ def test_a_script_must_confirm_another_tenant(device: Machine):
     assert "the code is not for d1 of globex" in device("init", "globex", "d1", "--code", "c", "--yes").why
 
 
+def test_a_script_must_confirm_another_url(device: Machine, service: Service):
+    """Regression: a staging job took over a production home, because both tenants had the same name."""
+    init = partial(device, "init", "--code", "c", "--url")
+    other = service.url.replace("127.0.0.1", "localhost")
+    assert f"at {other}, add --yes" in init(other).why
+    assert "the code is not for d1" in init(other, "--yes").why
+    assert "the code is not for d1" in init(f"{service.url}/").why
+
+
 @pytest.mark.parametrize("command", ["status", "outbox list"])
 def test_advice_names_the_home_if_the_default_is_another_device(device: Machine, command: str):
     """Regression: the advised `outbox drop 1` deleted an event of the default home."""

@@ -262,15 +262,16 @@ def _is_interactive() -> bool:
 
 
 def _confirm_replacement(home: Home, old: Identity, url: str, tenant: str, device: str) -> None:
-    """Exit unless the change is intended. Scripts that still use this home would send to the new tenant."""
+    """Exit unless the change is intended. Scripts that still use this home would send to the new tenant or service."""
     was, becomes = f"{old.device} of {old.tenant}", f"{device} of {tenant}"
-    if url.rstrip("/") != old.url.rstrip("/") and is_allowed_url(url):  # A refused URL may contain a login.
+    is_new_url = url.rstrip("/") != old.url.rstrip("/") and is_allowed_url(url)  # A refused URL may contain a login.
+    if is_new_url:
         was, becomes = f"{was} at {old.url}", f"{becomes} at {url}"
     problem = f"{home.root} is {was}. A second device needs its own --home."
     if was != becomes and _is_interactive():
         confirm(f"{problem} Replace {was} with {becomes}?")
-    elif tenant != old.tenant:
-        fail(f"{problem} To move this home to the tenant {tenant}, add --yes.")
+    elif is_new_url or tenant != old.tenant:
+        fail(f"{problem} To change this home to {becomes}, add --yes.")
 
 
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
