@@ -4,6 +4,7 @@ import itertools
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -623,6 +624,21 @@ def test_enrolment_outlasts_a_short_outage_behind_a_proxy(
             init()
         monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", 600.0)
         init()
+    assert opened(tmp_path / "home").send("heartbeat", beat(1)).sequence == 1
+
+
+def test_enrolment_outlasts_an_outage_after_a_long_rate_limit(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    pauses = list[float]()
+
+    def respond(_request: object) -> bytes | None:
+        return answer(("429 X", "502 X")[len(pauses)], b"<html>") if len(pauses) < 2 else None
+
+    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", 30.0)
+    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: 60 * len(pauses)))
+    with listening(between(plane.url, respond)) as port:
+        plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
     assert opened(tmp_path / "home").send("heartbeat", beat(1)).sequence == 1
 
 

@@ -539,7 +539,7 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
 
     A fleet behind one address exceeds the rate limit when its devices are installed together.
     """
-    backoff, started_s = Backoff(), time.monotonic()
+    waits: dict[str, tuple[Backoff, float]] = {}  # By cause, so that a long rate limit leaves time for an outage.
 
     def wait(status: int | None, retry_after_s: float | None) -> bool:
         """Pause and return True if the request should be repeated."""
@@ -549,7 +549,8 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
             cause, limit_s = "the service is unavailable", OUTAGE_WAIT_S
         else:
             return False
-        if time.monotonic() + (pause_s := backoff.pause_s(retry_after_s)) > started_s + limit_s:
+        backoff, deadline_s = waits.setdefault(cause, (Backoff(), time.monotonic() + limit_s))
+        if time.monotonic() + (pause_s := backoff.pause_s(retry_after_s)) > deadline_s:
             return False
         log.warning("%s: trying again in %.1f s", cause, pause_s)
         time.sleep(pause_s)
