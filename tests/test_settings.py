@@ -23,3 +23,9 @@ def test_an_empty_setting_is_refused(name: str, tmp_path: Path):
         load_settings({}, file)
     with pytest.raises(StartupError, match=f"setting {name} is empty"):
         load_settings({}, overrides={name: ""})
+
+
+@pytest.mark.parametrize("variable", ["POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR"])
+def test_an_empty_variable_does_not_select_the_default_database(variable: str):
+    with pytest.raises(StartupError, match=f"{variable} is empty"):
+        load_settings({variable: ""})

@@ -24,6 +24,8 @@ OTHER_VARIABLES = {
     "URL",
 }
 """Variables that share the prefix but are not settings. `POSTSEAL_TEST_*` is ignored too."""
+DATABASE_VARIABLES = ("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR")
+"""The variables that select the database."""
 
 MAX_PORT = 65_535
 SECONDS_PER_HOUR, SECONDS_PER_DAY = 3_600, 86_400
@@ -200,6 +202,9 @@ def load_settings(
     for name in Settings.__struct_fields__:
         if values.get(name) == "":  # An unset shell variable must not select another database, folder or address.
             raise StartupError(f"setting {name} is empty: give it a value, or omit it")
+    for variable in DATABASE_VARIABLES:  # A missing secret must not start an embedded database in a container.
+        if environment.get(variable) == "":
+            raise StartupError(f"the variable {variable} is empty: give it a value, or unset it")
     values |= {name: _expand_home(name, values[name]) for name in PATHS & values.keys()}
     try:
         settings = msgspec.convert(values, Settings, strict=False)

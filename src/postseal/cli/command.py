@@ -21,7 +21,7 @@ from postseal.database.pool import Database, Part, conninfo_for
 from postseal.errors import StartupError
 from postseal.private_files import exists
 from postseal.process import defer_signals, explaining_forced_exit, run_until_signal
-from postseal.settings import Settings, load_settings
+from postseal.settings import DATABASE_VARIABLES, Settings, load_settings
 from postseal.wire.envelope import KEYID
 
 T = TypeVar("T")
@@ -104,8 +104,8 @@ def open_session(
     overrides = {"data_dir": data_dir, "database_url": database_url}
     settings = load_settings(os.environ, config, overrides)
     if (config or data_dir) and not database_url:
-        without_database = dict.fromkeys(("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR"), "")
-        _require_same_database(load_settings({**os.environ, **without_database}, config, overrides), settings)
+        without_database = {name: text for name, text in os.environ.items() if name not in DATABASE_VARIABLES}
+        _require_same_database(load_settings(without_database, config, overrides), settings)
     is_ambiguous = bool(data_dir and settings.database_url and not database_url)
     return Session(settings, as_json, is_data_dir_ambiguous=is_ambiguous)
 
