@@ -38,6 +38,7 @@ from postseal.database.embedded import (
 from postseal.database.migrate import check_durability
 from postseal.device.home import Home as DeviceHome
 from postseal.errors import HomeUnusable, StartupError
+from postseal.settings import Settings
 from until import until
 
 pytestmark = pytest.mark.system
@@ -245,6 +246,21 @@ def test_stale_pid_file_does_not_block_a_start(home: Path, program: str):
             other.kill()
 
 
+@pytest.mark.parametrize("content", [b"", bytes(80)], ids=["empty", "zeroed"])
+def test_lock_files_that_a_power_failure_has_emptied_do_not_block_a_start(home: Path, content: bytes):
+    start(home).release()
+    for name in ("data/postmaster.pid", "run/.s.PGSQL.5432.lock"):
+        (home / name).write_bytes(content)
+    with start(home) as server:
+        assert query(server, "SELECT row FROM kept") == [(42,)]
+
+
+def test_a_cluster_that_was_copied_without_its_mode_starts(home: Path):
+    Home(home).data.chmod(0o755)
+    with start(home) as server:
+        assert query(server, "SELECT row FROM kept") == [(42,)]
+
+
 DIE_AFTER_STARTING = """
 import os
 from postseal.database.embedded import Account
@@ -370,6 +386,16 @@ def test_a_link_to_an_unmounted_cluster_does_not_cost_its_password(folder: Path)
         start(home.root)
     assert home.passfile.read_text() == "kept"
     assert "Mount its disk" in str(refusal.value)
+
+
+@pytest.mark.parametrize("below", ["", "postseal"])
+def test_a_link_to_an_unmounted_disk_gets_no_new_database(tmp_path: Path, below: str):
+    (tmp_path / "link").symlink_to(target := tmp_path.resolve() / "disk")
+    settings = Settings(data_dir=str(tmp_path / "link" / below))
+    with pytest.raises(StartupError, match="Mount its disk"):
+        embedded.home_of(settings)
+    target.mkdir()
+    assert embedded.home_of(settings) == target / below
 
 
 def test_the_servers_account_cannot_redirect_the_chown_of_its_password(folder: Path, monkeypatch: pytest.MonkeyPatch):

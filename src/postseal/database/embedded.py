@@ -63,7 +63,7 @@ MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
 RECOVERY_ADVICE = (
-    "Check recovery.signal. The WAL folder must have files, and PostgreSQL's user must be able to read them all. "
+    "Check recovery.signal. No WAL file may be missing, and PostgreSQL's user must be able to read them all. "
     "The target must be a time before the last commit. To choose an earlier target, start again from the backup."
 )
 SPACE_ADVICE = "The disk of the data directory is full. Free some space, but delete no file of the database."
@@ -319,6 +319,9 @@ def start_postmaster(home: Home, binaries: Binaries, server_lock: int) -> int:
     # We hold the server lock, so postmaster.pid is stale. If a zombie or another program has that process id,
     # PostgreSQL refuses to start. PG_GRANDPARENT_PID tells it to ignore that process.
     stale = str(recorded_pid(home) or 0)
+    for file in (home.data / "postmaster.pid", home.run / f".s.PGSQL.{PORT}.lock"):
+        if exists(file) and not file.read_bytes().strip(b"\0"):  # A power failure can leave these files empty.
+            file.unlink()
     with home.log_file.open("ab") as log:
         process = account.start(
             command, output=log, keep_fds=[server_lock], cwd=home.data, PG_GRANDPARENT_PID=stale, **MALLOC
@@ -475,8 +478,16 @@ def _is_disk_full(message: str) -> bool:
 
 
 def home_of(settings: Settings) -> Path:
-    """Return the absolute data directory, which holds the embedded database and, by default, the secrets."""
-    return (Path(settings.data_dir) if settings.data_dir else default_home()).expanduser().resolve()
+    """Return the absolute data directory, which holds the embedded database and, by default, the secrets.
+
+    Raises StartupError if a link leads to a missing directory, because a new database there would hide the real one.
+    """
+    folder = (Path(settings.data_dir) if settings.data_dir else default_home()).expanduser()
+    with suppress(OSError):  # The directory may never be used. Otherwise its first use explains the error.
+        for path in (folder, *folder.parents):
+            if path.is_symlink() and not exists(path):
+                raise StartupError(f"{path} links to a missing directory. Mount its disk, or create the directory.")
+    return folder.resolve()
 
 
 def default_home() -> Path:
