@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -83,6 +84,20 @@ def test_point_in_time_recovery_undoes_a_mistake_and_can_be_repeated(typed: Type
     later = re.sub(r"(seal|send|highest +) ?([45])\b", lambda found: f"{found[1]} {int(found[2]) + 2}", POINT_IN_TIME)
     # The first recovery abandoned a whole segment. This recovery ends in a partial segment.
     walk(typed, SERVE + blocks_of(later.replace("pg_switch_wal()", "1")), folder)
+
+
+@pytest.mark.parametrize(
+    ("streamed", "exit_code"),
+    [("1 2", 0), ("1 2.partial", 0), ("1.partial", 1), ("1 3.partial", 255), ("", 255)],
+    ids=["whole", "partial", "ended", "gap", "empty"],
+)
+def test_a_missing_wal_file_is_not_taken_for_the_end(tmp_path: Path, streamed: str, exit_code: int):
+    """Regression: the recovery reported success, and later acknowledged events were missing."""
+    script, prefix = PAGE.partition("restore-wal <<'END'\n")[2].partition("\nEND\n")[0], "00000001" + "0" * 15
+    for name in streamed.split():
+        (tmp_path / f"{prefix}{name}").touch()
+    assert subprocess.call(["sh", "-c", script, "sh", tmp_path, f"{prefix}2", "copy"], cwd=tmp_path) == exit_code
+    assert (tmp_path / "copy").exists() is (exit_code == 0)
 
 
 def test_every_block_is_run():

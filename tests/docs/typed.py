@@ -61,8 +61,8 @@ def plain(text: str) -> str:
 def commands(block: str) -> Iterator[tuple[str, str]]:
     """Each command of a block, with what it prints."""
     for part in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
-        command, _, printed = part.partition("\n")
-        yield command, printed
+        command, end, printed = part.partition("\nEND\n" if re.match(r".*<<'?END", part) else "\n")
+        yield command + end.rstrip(), printed
 
 
 def blocks_of(page: str) -> list[tuple[str, str]]:
