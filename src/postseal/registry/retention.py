@@ -164,7 +164,8 @@ ORDER BY project
 
 def _view(retention: Document) -> View:
     days = retention["days"] or retention["defaultDays"]
-    view: list[View] = [f"tenant {retention['tenant']}: {days} days{'' if retention['days'] else ' (the default)'}"]
+    period = "1 day" if days == 1 else f"{days} days"
+    view: list[View] = [f"tenant {retention['tenant']}: {period}{'' if retention['days'] else ' (the default)'}"]
     if retention["holds"]:
         view.append(f"nothing is deleted until these legal holds are released: {', '.join(retention['holds'])}")
     rows = [
