@@ -10,8 +10,8 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def run_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Start `work` in a daemon thread. Long requests would exhaust asyncio's executor and delay the exit."""
+def run_in_thread(work: Callable[[], T], *, daemon: bool = True) -> asyncio.Future[T]:
+    """Start `work` in a new thread. Long requests would exhaust asyncio's executor and delay the exit."""
     future = Future[T]()
     future.set_running_or_notify_cancel()
 
@@ -21,5 +21,5 @@ def run_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
         except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
             future.set_exception(error)
 
-    threading.Thread(target=copy_context().run, args=[run], name="postseal", daemon=True).start()
+    threading.Thread(target=copy_context().run, args=[run], name="postseal", daemon=daemon).start()
     return asyncio.wrap_future(future)

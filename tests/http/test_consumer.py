@@ -6,6 +6,9 @@ import logging
 import math
 import re
 import socket
+import ssl
+import subprocess
+import sys
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -166,6 +169,73 @@ def test_a_feed_that_is_never_closed_saves_its_cursor_at_the_end(project: Projec
     assert cursors(project) == [6]
 
 
+CANCELLED_WHILE_CLOSING = """
+import asyncio, sys, threading
+from postseal.consumer import AsyncFeed
+
+async def read():
+    async with AsyncFeed(*sys.argv[1:], project="apollo", subscription="billing") as feed:
+        feed.ack(await anext(feed))
+        close = feed._close
+        feed._close = lambda: threading.main_thread().join() or close()
+        asyncio.current_task().cancel()
+
+asyncio.run(read())
+"""
+
+
+def test_a_shutdown_that_cancels_the_close_still_saves_the_cursor(project: Project):
+    """Regression: after Ctrl-C in `asyncio.gather`, the next start repeated the last second of events."""
+    project.send(project.a, 1, 2)
+    program = [sys.executable, "-c", CANCELLED_WHILE_CLOSING, f"http://127.0.0.1:{project.site.port}", project.consumer]
+    assert b"CancelledError" in subprocess.run(program, capture_output=True, timeout=WAIT_LIMIT_S, check=False).stderr
+    assert cursors(project) == [1]
+
+
+@pytest.mark.anyio
+async def test_a_closed_feed_cannot_be_entered_again(project: Project):
+    """Regression: a retry loop read nothing, without an error."""
+    with feed_of(project) as feed:
+        async with feed_of(project, AsyncFeed) as async_feed:
+            pass
+    with pytest.raises(ValueError, match="is closed"), feed:
+        pass
+    with pytest.raises(ValueError, match="is closed"):
+        await async_feed.__aenter__()
+
+
+def test_a_missing_event_may_be_acknowledged(project: Project):
+    project.send(project.a, 1)
+    project.sql("UPDATE payloads SET expires_at = now() WHERE tenant = %s")
+
+    def on_missing(item: Missing) -> None:
+        feed.ack(item)
+
+    with feed_of(project, subscription="billing", on_missing=on_missing) as feed:
+        assert names(feed) == ""
+    assert cursors(project) == [1]
+
+
+@pytest.mark.parametrize(
+    ("context_type", "cache_s", "loads"),
+    [(ssl.SSLContext, 3600, 1), (ssl.SSLContext, 0, 8), (type("Replaced", (ssl.SSLContext,), {}), 3600, 8)],
+    ids=["shared", "expired", "replaced"],
+)
+def test_a_burst_of_commands_loads_the_ca_certificates_once(
+    monkeypatch: pytest.MonkeyPatch, context_type: type[ssl.SSLContext], cache_s: int, loads: int
+):
+    """Regression: 200 concurrent calls took 10 s of CPU time, and stalled the event loop."""
+    monkeypatch.setattr("postseal.device.connection.TLS_CACHE_S", cache_s)
+    monkeypatch.setattr(ssl, "create_default_context", load := Mock(return_value=context_type(ssl.PROTOCOL_TLS_CLIENT)))
+    with (
+        Commands("https://127.0.0.1:1", "credential", "apollo", retry_for_s=0) as commands,
+        ThreadPoolExecutor(8) as pool,
+    ):
+        calls = [pool.submit(commands.send, "a", "valve.set") for _ in range(8)]
+        assert {type(call.exception()) for call in calls} == {Unavailable}
+    assert load.call_count == loads
+
+
 def test_a_reader_with_other_filters_learns_the_settings_and_the_position(project: Project):
     project.send(project.a, 1, 2)
     with feed_of(project, subscription="billing", device="a") as feed:
@@ -317,10 +387,13 @@ def test_a_lost_long_poll_is_a_warning_only_if_it_cannot_be_shortened(
     client = Transport("http://127.0.0.1:1", "credential", "apollo", retry_for_s=24, allow_http=True)
     with closing(client), pytest.raises(Unavailable):
         client.call("GET", "/events", object, wait_s=30)
-    assert warnings == {30: 0, 15: 0, 8: 0, 4: 0, 2: 0, 1: 1}
+    assert warnings == {30: 0, 12: 0, 8: 0, 4: 0, 2: 0, 1: 1}
 
 
-def test_a_repeated_long_poll_waits_only_for_the_remaining_time(monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(("wait_s", "retry_for_s", "expected_s"), [(20, 30, [20, 3, 0]), (30, 6, [30, 3])])
+def test_a_repeated_long_poll_waits_only_for_the_remaining_time(
+    monkeypatch: pytest.MonkeyPatch, wait_s: int, retry_for_s: int, expected_s: list[int]
+):
     clock, waits_s = Mock(), list[int]()
     clock.monotonic.return_value = 0.0
 
@@ -332,10 +405,10 @@ def test_a_repeated_long_poll_waits_only_for_the_remaining_time(monkeypatch: pyt
     monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.001)
     monkeypatch.setattr("postseal.consumer.transport.time", clock)
     monkeypatch.setattr(HttpClient, "request", lose)
-    client = Transport("http://127.0.0.1:1", "credential", "apollo", retry_for_s=30, allow_http=True)
+    client = Transport("http://127.0.0.1:1", "credential", "apollo", retry_for_s=retry_for_s, allow_http=True)
     with closing(client), pytest.raises(Unavailable):
-        client.call("GET", "/events", object, wait_s=20)
-    assert waits_s == [20, 3, 0]
+        client.call("GET", "/events", object, wait_s=wait_s)
+    assert waits_s == expected_s
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])

@@ -13,6 +13,7 @@ from msgspec import Raw, Struct, to_builtins
 from msgspec.json import encode
 
 from postseal.consumer.transport import Transport, cancellation, log
+from postseal.device.connection import TlsCache
 from postseal.device.failover import LastResponse
 from postseal.errors import (
     PATTERNS,
@@ -159,7 +160,14 @@ class Commands:
     ) -> None:
         require_type(str, "a string", project=project)
         self._connect = partial(
-            Transport, url, credential, project, LastResponse(), retry_for_s=retry_for_s, allow_http=allow_http
+            Transport,
+            url,
+            credential,
+            project,
+            LastResponse(),
+            retry_for_s=retry_for_s,
+            allow_http=allow_http,
+            tls=TlsCache(),
         )
         self._transports = [self._connect()]
         self._idle = list(self._transports)

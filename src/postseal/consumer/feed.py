@@ -137,7 +137,7 @@ class _Reader:
         self._handled = Cursor(0, "")
         self._saved_position = 0
 
-    def ack(self, event: Event) -> None:
+    def ack(self, event: Event | Missing) -> None:
         """Mark `event` and all earlier events as handled. Raises ValueError without a subscription.
 
         This never blocks. The feed saves its cursor about once a second during iteration, and when it is closed.
@@ -146,9 +146,16 @@ class _Reader:
             raise ValueError("Only a subscription takes acknowledgements. Pass subscription, or store event.position.")
         require_type(Cursor, "an event of this feed", event=event)
         if event.position > self._yielded_position:
+            if isinstance(event, Missing):  # The cursor passes missing items by itself.
+                return
             raise ValueError("This feed has not yielded the event. Acknowledge it on the feed that it came from.")
         if event.position > self._handled.position:
             self._handled = event
+
+    def _enter(self) -> None:
+        if self._transport.closed.is_set():  # A retry loop would otherwise read nothing, forever.
+            raise ValueError("The feed is closed. Create a new one for each `with` block.")
+        self._is_entered = True
 
     def _open(self) -> None:
         if self._is_open:
@@ -295,7 +302,7 @@ class Feed(_Reader):
     """
 
     def __enter__(self) -> Self:
-        self._is_entered = True
+        self._enter()
         try:
             self._open()
         except BaseException:
@@ -339,7 +346,7 @@ class AsyncFeed(_Reader):
     _exchanging: asyncio.Future[None] | None = None
 
     async def __aenter__(self) -> Self:
-        self._is_entered = True
+        self._enter()
         try:
             await run_in_thread(self._open)
         except BaseException:
@@ -368,7 +375,7 @@ class AsyncFeed(_Reader):
 
     async def aclose(self) -> None:
         """Save the cursor, or log why that failed, and end the iteration. Another task may call this."""
-        await run_in_thread(self._close)
+        await run_in_thread(self._close, daemon=False)  # A shutdown can cancel this wait. The exit must still wait.
 
     async def _next_batch(self, limit: int) -> list[Event]:
         while not self._transport.closed.is_set():

@@ -17,6 +17,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
+from postseal.device.connection import TlsCache
 from postseal.device.failover import MAX_ADDRESSES, LastResponse
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.logs import get_logger
@@ -106,6 +107,7 @@ class Transport:
         *,
         retry_for_s: float,
         allow_http: bool,
+        tls: TlsCache | None = None,
     ) -> None:
         require_type(str, "a string", url=url, credential=credential)
         require_type(int | None, "True or False", allow_http=allow_http)  # The text "false" would allow it.
@@ -118,6 +120,8 @@ class Transport:
         require_names(project=project)
         self.closed = threading.Event()
         self._client = _Client(Session(url, last_response=last_response or LastResponse()))
+        if tls:
+            self._client.connection.get_tls_context = tls.get
         self._authorization = f"Bearer {credential}"
         self._prefix = "" if project is None else f"/v1/projects/{project}"
         self._retry_for_s = retry_for_s
@@ -169,13 +173,14 @@ class Transport:
         wait_ends_s = time.monotonic() + wait_s
         cancelled = cancellation.get() or self.closed
         while not (self.closed.is_set() or cancelled.is_set()):
-            poll_s = min(wait_s * self._scale, max(wait_ends_s - time.monotonic(), 0))
+            reason, is_fenced, started_s = "", False, time.monotonic()
+            left_s = max(deadline_s - started_s, 0.0) if deadline_s else self._retry_for_s
+            # Only a response ends an outage, so a long poll must leave time for another retry.
+            poll_s = max(min(wait_s * self._scale, wait_ends_s - started_s, left_s / 2 if deadline_s else wait_s), 0)
             scaled = {"limit": math.ceil(limit * self._scale)} if limit else {}
             scaled |= {"wait": math.ceil(poll_s)} if wait_s else {}
             parameters = urlencode({name: value for name, value in (query or {}).items() if value is not None} | scaled)
             target = self._prefix + quote(path) + (parameters and f"?{parameters}")
-            reason, is_fenced, started_s = "", False, time.monotonic()
-            left_s = max(deadline_s - started_s, 0.0) if deadline_s else self._retry_for_s
             self._client.max_extra_s = left_s if retries else 0.0  # An outage must not hold a caller for long.
             try:
                 response = self._client.request(method, target, body, fields, scaled.get("wait", 0) + work_s)

@@ -31,6 +31,7 @@ CONNECT_TIMEOUT_S: Final = 10.0
 NEXT_ADDRESS_S: Final = 0.25  # How long one address has in a race before the next one is tried as well.
 STALE_AFTER_S: Final = 5.0  # A slower lookup continues in the background, while the previous addresses are tried.
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
+TLS_CACHE_S: Final = 10.0  # Changed CA certificates apply to new connections after this time.
 MAX_IDLE_S: Final = 15.0  # A NAT may silently forget a connection that has been idle for longer.
 LIMITED_REUSE_S: Final = 600.0  # How long connections carry fewer requests after a reused one has timed out.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within 30 s.
@@ -113,6 +114,22 @@ class _Handshake:
     error: Exception | None = None
 
 
+class TlsCache:
+    """Shares a TLS context between the connections of a burst, because loading the CA certificates takes 50 ms."""
+
+    def __init__(self) -> None:
+        self._locks: dict[int, threading.RLock] = {}  # By process id, because a forked child can inherit a held lock.
+        self._context: ssl.SSLContext | None = None
+        self._expires_s = 0.0
+
+    def get(self) -> ssl.SSLContext:
+        """Return a recent context. Raises OSError and Unreachable."""
+        with self._locks.setdefault(os.getpid(), threading.RLock()):
+            if self._context is None or _is_replaced(self._context) or time.monotonic() >= self._expires_s:
+                self._context, self._expires_s = _create_tls_context(), time.monotonic() + TLS_CACHE_S
+            return self._context
+
+
 class Connection:
     """Connects on demand. One thread uses it at a time, and any thread may call `abort`.
 
@@ -129,6 +146,7 @@ class Connection:
         self.is_closed = self.was_suspended = False
         self.aborted = threading.Event()  # Each request has its own.
         self.preferred: str | None = None  # The address at which the first connection starts.
+        self.get_tls_context: Callable[[], ssl.SSLContext] = _create_tls_context
         self._group = group
         self._awake_s = 0.0  # When a thread last watched a deadline. Between requests, the end of the latest one.
         self._url = ""
@@ -269,7 +287,7 @@ class Connection:
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         if is_https:
             with self._connecting():
-                proxy, context = _proxy_for(host, address), _create_tls_context()
+                proxy, context = _proxy_for(host, address), self.get_tls_context()
             with self._queue_handshake(url), _forgetting_on_failure(host, port):
                 if proxy:
                     address = address.replace(host, host.encode("idna").decode(), 1)
@@ -368,9 +386,9 @@ class Connection:
     def _start_tls(self, sock: socket.socket, host: str, context: ssl.SSLContext, later: _Targets) -> socket.socket:
         """Complete the handshake. Leave a peer that is silent for CONNECT_TIMEOUT_S if a `later` address accepts."""
         with self.deadline(HANDSHAKE_TIMEOUT_S):
-            if type(context).__module__ != "ssl":
-                # The application has replaced the class. The one from truststore verifies the certificate inside
-                # `wrap_socket`, so the handshake must happen there. Meanwhile, an abort needs a socket of its own.
+            if _is_replaced(context):
+                # The context of truststore verifies the certificate inside `wrap_socket`, so the handshake must
+                # happen there. Meanwhile, an abort needs a socket of its own.
                 with sock, sock.dup() as duplicate:
                     self._socket = duplicate
                     self._socket = secured = context.wrap_socket(sock, server_hostname=host)
@@ -538,6 +556,11 @@ def _is_ready(sock: socket.socket, timeout_s: float | None, event: int = selecto
 def _is_from_this_process(error: Exception) -> bool:
     """Whether the process lacks descriptors, or a signal handler has raised the error. TimeoutError is an OSError."""
     return getattr(error, "errno", None) == errno.EMFILE or system.is_interruption(error)
+
+
+def _is_replaced(context: ssl.SSLContext) -> bool:
+    """Whether the application has replaced the context's class. That class may not be safe to share between threads."""
+    return type(context).__module__ != "ssl"
 
 
 def _create_tls_context() -> ssl.SSLContext:
