@@ -491,3 +491,39 @@ def test_a_frozen_keyring_does_not_hold_up_a_shutdown(
     handler.assert_not_called()
     plane.make_due()
     assert device.receive(handler).handled == 1
+
+
+def test_an_open_device_follows_its_home_from_a_lost_keyring_to_files(plane: Plane, kept_home: Path):
+    """Regression: after the advised enrolment, every send of the running application failed."""
+    with Device(kept_home) as device:
+        sent = send(device, 1)
+        keyring.set_keyring(NoKeyring())
+        Home(kept_home).keyring.unlink()
+        init(plane, Home(kept_home), plane.invite("sensor", adds_key=True), uses_keyring=False)
+        sent |= send(device, 2)
+        device.rotate_key()
+        device.sync()
+        require_once(plane, device, "sensor", sent)
+
+
+def test_a_keyring_that_starts_late_replaces_the_fallback(
+    kept_home: Path, ring: PlaintextKeyring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    fallback = PlaintextKeyring()
+    fallback.file_path = str(tmp_path / "empty.cfg")
+    detect(monkeypatch, fallback)
+    found = [fallback]
+    monkeypatch.setattr(
+        "keyring.backend.get_all_keyring", Mock(return_value=found, reset=lambda: found.insert(0, ring))
+    )
+    with Device(kept_home) as device:
+        with pytest.raises(KeyUnusable, match="has no key"):
+            send(device, 1)
+        assert len(send(device, 1)) == 1
+
+
+def test_an_installed_library_that_cannot_load_is_not_called_missing(kept_home: Path, monkeypatch: pytest.MonkeyPatch):
+    missing = ModuleNotFoundError("No module named 'configparser'", name="configparser")
+    monkeypatch.setattr("postseal.device.identity.import_module", Mock(side_effect=missing))
+    with pytest.raises(HomeUnusable, match=r"configparser.*owner can read"):
+        Device(kept_home)

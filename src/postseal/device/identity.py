@@ -58,13 +58,12 @@ KEYRING_NOTICE_S: Final = 3.0
 KEYRING_CHECK_S: Final = 10.0  # How long the status waits for the keyring.
 KEYRING_ADVICE: Final = "Answer its unlock dialog, or restart its daemon."
 KEYRING_INTERRUPTED: Final = "The call was waiting for the system's keyring."
+SESSION_ADVICE: Final = "On Linux, use the user's D-Bus session, which cron, ssh and sudo may lack."
 NO_FALLBACK: Final = (
-    "Start the system's keyring. On Linux, use the user's D-Bus session, which cron and ssh may lack."
-    " To accept the fallback, set PYTHON_KEYRING_BACKEND to its name."
+    f"Start the system's keyring. {SESSION_ADVICE} To accept the fallback, set PYTHON_KEYRING_BACKEND to its name."
 )
 NO_SESSION: Final = (
-    "The key may be intact: under cron or ssh, a process may lack the user's D-Bus session."
-    f" Check the backend with `keyring diagnose`. If the key is lost: {NEW_CODE}"
+    f"The key may be intact. {SESSION_ADVICE} Check the backend with `keyring diagnose`. If the key is lost: {NEW_CODE}"
 )
 NO_NEW_CREDENTIAL: Final = "the service does not accept this device's credential, and the device cannot get a new one"
 RECOVERY_PATH: Final = "/v1/device/recovery"
@@ -116,15 +115,25 @@ class KeyStore:
         self._cache: dict[str, SigningKey] = {}
         try:
             self._keyring: Any = import_module("keyring") if exists(home.keyring) else None
-        except ModuleNotFoundError:
+        except ModuleNotFoundError as error:
+            if error.name != "keyring":
+                advice = "Check its installation, and that the home's owner can read this Python's files."
+                raise HomeUnusable(f"the keyring library cannot be loaded: {error}", advice) from None
             raise HomeUnusable("the system's keyring needs a library: pip install keyring") from None
         except OSError as error:
             raise file_error(home.keyring, "read", error) from None
 
+    @property
+    def _uses_keyring(self) -> bool:
+        """Whether the keys are in the keyring. After its loss, another process can enrol the home with key files."""
+        with suppress(OSError):
+            return bool(self._keyring) and (exists(self._keyring_marker) or not exists(self._folder))
+        return True
+
     def generate(self) -> SigningKey:
         """Create a key, store it durably, and read it back: some keyrings accept a key and keep nothing."""
         key = SigningKey(ed25519.generate())
-        if self._keyring:
+        if self._uses_keyring:
             with self._using_keyring():
                 self._store_in_keyring(key)
         else:
@@ -142,7 +151,7 @@ class KeyStore:
 
     def give_to_owner(self, keyid: str) -> None:
         """Make sure that the home's owner can read a key before root registers it. Raises HomeUnusable."""
-        if self._keyring or sys.platform == "win32" or os.geteuid() != 0:
+        if self._uses_keyring or sys.platform == "win32" or os.geteuid() != 0:
             return
         file = self._folder / f"{keyid}.pem"
         try:
@@ -159,9 +168,9 @@ class KeyStore:
         if keyid in self._cache:
             return self._cache[keyid]
         file = self._folder / f"{keyid}.pem"
-        source = f"{keyid} in the system's keyring" if self._keyring else file
+        source = f"{keyid} in the system's keyring" if self._uses_keyring else file
         try:
-            if not self._keyring:
+            if not self._uses_keyring:
                 key = SigningKey(ed25519.seed_from_pem(read_private(file, MAX_KEY_BYTES)))
             else:
                 key = SigningKey(base64.b64decode(self._read_from_keyring(keyid)))
@@ -195,7 +204,7 @@ class KeyStore:
 
     def may_wait(self, keyid: str) -> bool:
         """Whether `find` would ask a keyring, which may wait for a password."""
-        return bool(self._keyring) and keyid not in self._cache
+        return keyid not in self._cache and self._uses_keyring
 
     def load(self, keyids: Iterable[str]) -> dict[str, HomeUnusable]:
         """Fetch keys from the keyring before a transaction. Return the failures, by key id."""
@@ -241,18 +250,29 @@ class KeyStore:
         chain = getattr(backend, "backends", [backend])  # The library chains the backends if it finds several.
         return [(f"{type(each).__module__}.{type(each).__name__}", each) for each in chain]
 
+    def _is_fallback(self, backend: Any) -> bool:
+        """The library recommends a priority of 1 or more. A chosen backend is not among the detected instances."""
+        return 0 < backend.priority < 1 and backend in self._keyring.backend.get_all_keyring()
+
+    def _detect_backends(self, is_allowed: Callable[[Any], bool] | None) -> None:
+        """Look for backends again. The library does that only once, but a daemon may start later."""
+        with suppress(Exception):
+            self._keyring.backend.get_all_keyring.reset()
+            self._keyring.core.init_backend(is_allowed)
+
     def _read_from_keyring(self, keyid: str) -> str:
         with self._using_keyring():
             if (text := self._keyring.get_password(KEYRING_SERVICE, keyid)) is None:
                 names = ", ".join(name for name, _ in self._list_backends())
+                if any(self._is_fallback(backend) for _, backend in self._list_backends()):
+                    self._detect_backends(None)
                 raise KeyUnusable(f"the system's keyring ({names}) has no key {keyid}", NO_SESSION)
             return text
 
     def _store_in_keyring(self, key: SigningKey) -> None:
         """Use the first writable backend, but refuse a fallback that the user did not choose."""
         for name, backend in self._list_backends():
-            # The library recommends a priority of 1 or more. A chosen backend is not among the detected instances.
-            if 0 < backend.priority < 1 and backend in self._keyring.backend.get_all_keyring():
+            if self._is_fallback(backend):
                 raise HomeUnusable(f"a new key was not stored: the fallback keyring {name} may be unsafe", NO_FALLBACK)
             with suppress(NotImplementedError):  # The backend is read-only.
                 backend.set_password(KEYRING_SERVICE, key.keyid, base64.b64encode(key.seed).decode("ascii"))
@@ -271,12 +291,10 @@ class KeyStore:
             raise
         except Exception as error:  # noqa: BLE001 - backends raise their own errors
             if isinstance(error, keyring.errors.NoKeyringError):
-                with suppress(Exception):  # The library looks for a backend only once, but a daemon may start later.
-                    keyring.backend.get_all_keyring.reset()
-                    keyring.core.init_backend(keyring.core.recommended)
+                self._detect_backends(keyring.core.recommended)
             advice = (
-                "Start and unlock it, and check its backend with `keyring diagnose`."
-                f" If it is lost for good, delete {self._keyring_marker} and enrol with a new code."
+                f"Start and unlock it, and check its backend with `keyring diagnose`. {SESSION_ADVICE}"
+                f" If the keyring is lost for good, delete {self._keyring_marker} and enrol with a new code."
             )
             raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}", advice) from None
         except BaseException as error:
