@@ -1,10 +1,12 @@
 """Certificate verification for every TLS client."""
 
 import os
+import re
 import ssl
 from pathlib import Path
 
 MAX_CERT_FILE_BYTES = 16 * 2**20
+PEM_MARKER = re.compile(rb"^(?:\xef\xbb\xbf)?-----[A-Z0-9 ]+ CERTIFICATE-----[ \t\r]*$", re.MULTILINE)
 
 
 def create_client_context() -> ssl.SSLContext:
@@ -22,11 +24,13 @@ def advise_on_cert_file() -> str | None:
     if path := os.environ.get("SSL_CERT_FILE"):
         try:
             with Path(path).open("rb") as file:
-                markers = file.read(MAX_CERT_FILE_BYTES).count(b" CERTIFICATE-----")
+                markers = PEM_MARKER.findall(text := file.read(MAX_CERT_FILE_BYTES))
         except OSError as error:
             return f"check SSL_CERT_FILE, because {path} cannot be read ({error.strerror})"
-        # OpenSSL drops the whole file if one BEGIN has no END. Parsing the certificates would block an event loop.
+        # OpenSSL drops the whole file if one BEGIN has no END, or if two certificates share a line.
+        # Parsing the certificates would block an event loop.
         # An empty file is intended if the certificates are in SSL_CERT_DIR.
-        if markers % 2 or not (markers or os.environ.get("SSL_CERT_DIR")):
-            return f"check SSL_CERT_FILE, because {path} has no usable certificate (it is empty, truncated or not PEM)"
+        if len(markers) % 2 or b"CERTIFICATE----------BEGIN" in text or not (markers or os.environ.get("SSL_CERT_DIR")):
+            causes = "it is empty, truncated, indented or not PEM, or a line break is missing"
+            return f"check SSL_CERT_FILE, because {path} has no usable certificate ({causes})"
     return None

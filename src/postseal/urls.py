@@ -14,6 +14,8 @@ def split_server_url(url: str) -> SplitResult:
     parts = urlsplit(url)
     if not parts.hostname or parts.port == 0 or parts.path not in ("", "/") or parts.query or parts.fragment:
         raise ValueError("the URL must end with a host and an optional port")
+    if "%" in parts.hostname and ":" not in parts.hostname:  # In an IPv6 address, `%` starts the zone.
+        raise ValueError("the `@` before the host must not be percent-encoded")
     parts.hostname.encode("idna")  # A lookup would raise the same UnicodeError for an invalid name.
     return parts
 

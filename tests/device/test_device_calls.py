@@ -787,6 +787,15 @@ def forwarding(requests: list[bytes]) -> Script:
     return script
 
 
+@pytest.mark.parametrize("name", ["HTTPS_PROXY", "NO_PROXY"])
+def test_a_lowercase_variable_that_overrides_the_uppercase_one_is_named(name: str, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("https_proxy", "socks5://a:1")
+    monkeypatch.setenv("no_proxy", "b.example")
+    monkeypatch.setenv(name, "a.example")
+    with pytest.raises(Unreachable, match=f"overrides {name}"):
+        _proxy_for("a.example", "a.example:443")
+
+
 def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     authority, requests = make_authority(tmp_path), list[bytes]()
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
@@ -807,6 +816,7 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
                 "http://127.0.0.1:0",
                 "socks5://a:1",
                 "http://a..b:1",
+                "http://user%3Asecret%40127.0.0.1:1",
                 *(f"http://u:se@127.0.0.1{mark}cret@127.0.0.1:{proxy}" for mark in "/?#"),
                 f"https://u:p@127.0.0.1:{proxy}",
             ):

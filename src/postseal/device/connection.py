@@ -585,15 +585,16 @@ def _proxy_for(host: str, address: str) -> SplitResult | None:
         proxy = split_server_url(setting if "//" in setting else f"//{setting}")
         if proxy.scheme in ("", "http"):
             return proxy
-    rules = "use http:// and no path, and percent-encode the login"
+    rules = "use http:// and no path, and percent-encode only the user name and the password"
     raise _proxy_error(f"HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128 ({rules})")
 
 
 def _proxy_error(
     problem: str, remedy: str = "check HTTPS_PROXY, NO_PROXY and the proxy", failure: type[Unreachable] = Unreachable
 ) -> Unreachable:
-    if os.environ.get("https_proxy") not in (None, os.environ.get("HTTPS_PROXY")):
-        remedy += ". The lowercase https_proxy is set and overrides HTTPS_PROXY, so correct or unset it"
+    for name in ("HTTPS_PROXY", "NO_PROXY"):
+        if os.environ.get(name.lower()) not in (None, os.environ.get(name)):
+            remedy += f". The lowercase {name.lower()} is set and overrides {name}"
     return failure(problem, advice=f"{RETRIES} {remedy}.", code="proxy_failed")
 
 

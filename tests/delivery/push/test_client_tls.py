@@ -179,12 +179,26 @@ async def test_an_unreadable_ssl_cert_file_is_named(name: str, tmp_path: Path, m
         assert f"SSL_CERT_FILE, because {tmp_path / name} cannot be read" in message
 
 
-@pytest.mark.parametrize("content", ["", "text", "{cut}", "{whole}{cut}", "{whole}", "# text\n{whole}{whole}"])
+@pytest.mark.parametrize(
+    "content",
+    [
+        "",
+        "text",
+        "{cut}",
+        "{whole}{cut}",
+        "{bare}{bare}",
+        "{flat}",
+        " {bare}",
+        "\ufeff{whole}",
+        "{whole}",
+        "# text\n{whole}{whole}",
+    ],
+)
 async def test_an_ssl_cert_file_is_named_if_openssl_loads_no_certificate_from_it(
     content: str, authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     whole, file = authority.file.read_text(), tmp_path / "trusted.pem"
-    file.write_text(content.format(whole=whole, cut=whole[:100]))
+    file.write_text(content.format(whole=whole, cut=whole[:100], bare=whole.strip(), flat=whole.replace("\n", " ")))
     monkeypatch.setenv("SSL_CERT_FILE", str(file))
     monkeypatch.delenv("SSL_CERT_DIR", raising=False)
     is_usable = await is_accepted(device, authority.serving("IP:127.0.0.1"))
