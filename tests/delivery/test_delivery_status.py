@@ -188,7 +188,7 @@ def test_a_delivery_behind_a_rate_limit_does_not_blame_the_workers(access: Acces
     orders = new_recipient(access)
     [delivery] = orders.publish()
     orders.as_owner("UPDATE destination_health SET sole_worker = 7, last_success_at = now() + interval '1 hour'")
-    assert "The receiver limits its rate" in str(shown(orders, delivery).why)
+    assert "sent slowly. If it has recovered" in str(shown(orders, delivery).why)
     orders.as_owner("UPDATE destination_health SET last_success_at = now() - interval '1 hour'")
     assert "Waiting for a worker" in str(shown(orders, delivery).why)
 
