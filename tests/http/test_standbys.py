@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncGenerator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from unittest.mock import Mock
@@ -60,9 +61,28 @@ def test_service_warns_while_commits_do_not_wait_for_the_standby(pair: Pair, mon
         execute(primary, "ALTER SYSTEM SET synchronous_standby_names = '*'", "SELECT pg_reload_conf()")
         until(lambda: site.ask(get("/readyz")).document == {"status": "ready"})
         until(lambda: b"postseal_failover_unsafe 0" in site.ask(get("/metrics")).body)
+        with psycopg.connect(primary.access.owner, replication="true", application_name="pg_receivewal"):
+            wait_for_warning("matches pg_receivewal")
         execute(primary, "ALTER ROLE postseal_ingest SET synchronous_commit = local")
         wait_for_warning("from local to on")
-    assert len({entry["why"] for entry in logged if entry["event"] == "failover_unsafe"}) == 2
+    assert len({entry["why"] for entry in logged if entry["event"] == "failover_unsafe"}) == 3
+
+
+def test_the_old_passwords_work_while_a_migration_waits_for_the_standby(monkeypatch: pytest.MonkeyPatch):
+    """Regression: the command was silent, and had already replaced the roles file."""
+    monkeypatch.setattr(transaction, "SLOW_COMMIT_S", 0.01)
+    with ThreadPoolExecutor(1) as thread, own_server() as server, capture_logs() as logged:
+        execute(server, "ALTER SYSTEM SET synchronous_standby_names = 'missing'")
+        server.stop()
+        server.start()
+        migrating = thread.submit(server.access.migrate, new_passwords=True)
+        with psycopg.connect(server.access.owner, autocommit=True) as owner:
+            until(lambda: owner.execute("SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'").rowcount)
+        server.access.check()
+        until(lambda: "commit_waiting" in [entry["event"] for entry in logged])
+        execute(server, "ALTER SYSTEM RESET synchronous_standby_names", "SELECT pg_reload_conf()")
+        assert migrating.result() == []
+        server.access.check()
 
 
 def test_service_is_ready_although_it_may_not_read_the_state_of_replication(
@@ -85,6 +105,7 @@ async def test_backups_and_logical_replication_cause_no_warning():
     with (
         own_server() as server,
         psycopg.connect(server.access.owner, replication="true", application_name="pg_basebackup"),
+        psycopg.connect(server.access.owner, replication="true", application_name="pg_receivewal"),
         psycopg.connect(server.access.owner, replication="database"),
     ):
         async with await connect(server.access.of(Part.DELIVERY), prepare=False) as connection:

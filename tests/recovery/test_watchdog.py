@@ -158,7 +158,7 @@ async def test_a_long_statement_outlasts_a_server_that_refuses_logins(access: Ac
 @pytest.mark.anyio
 async def test_a_slow_commit_is_reported_and_goes_on(access: Access, monkeypatch: pytest.MonkeyPatch):
     """A deferred constraint holds up the commit, as a missing standby does."""
-    monkeypatch.setattr(watchdog, "SLOW_COMMIT_S", 0.01)
+    monkeypatch.setattr("postseal.database.transaction.SLOW_COMMIT_S", 0.01)
 
     async def insert() -> None:
         async with open_cell(access, "acme") as cell, cell.transaction():

@@ -19,7 +19,15 @@ from psycopg import sql
 
 from postseal.database.embedded import make_data_folder
 from postseal.database.pool import Part
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, SEARCH_PATH, SET_SEARCH_PATH, Connection
+from postseal.database.transaction import (
+    HAS_STANDBY,
+    IDLE_IN_TRANSACTION_TIMEOUT,
+    SEARCH_PATH,
+    SET_SEARCH_PATH,
+    WRITE_AHEAD,
+    Connection,
+    reporting_slow_commit,
+)
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, replace_private
 from postseal.process import exit_if_signalled
@@ -174,6 +182,8 @@ def migrate(
         if has_own_schema(connection, prefix):
             _make_version_readable(connection, prefix)
         todo = pending(connection, prefix)
+        if todo or new_passwords:
+            _wait_for_standby(connection)
         try:
             _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
             if todo:
@@ -194,6 +204,13 @@ def migrate(
         for migration in todo:
             _apply(connection, migration, prefix)
     return todo
+
+
+def _wait_for_standby(connection: psycopg.Connection) -> None:
+    """Wait for a missing standby before any table is locked or the roles file is replaced."""
+    if connection.execute(HAS_STANDBY).fetchone() == (True,):
+        with reporting_slow_commit():
+            connection.execute(WRITE_AHEAD)
 
 
 def _make_version_readable(connection: psycopg.Connection, prefix: str) -> None:
@@ -660,11 +677,18 @@ FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid)
 WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
 LIMIT 1
 """
+# The name `*` also matches pg_receivewal, which confirms commits but cannot be promoted.
+FIND_CONFIRMING_BACKUP: LiteralString = """
+SELECT FROM pg_stat_replication
+WHERE application_name = 'pg_receivewal' AND strpos(current_setting('synchronous_standby_names'), '*') > 0
+"""
 AT_RISK = "A failover can lose acknowledged events, because commits do not wait for a standby."
 
 
 async def find_failover_risk(connection: Connection) -> str | None:
-    """Why promoting a connected standby could lose commits, with the remedy; None if it cannot or none is connected."""
+    """Why promoting a standby could lose commits, with the remedy. None if no replication connection shows a risk."""
+    if (await connection.execute(FIND_CONFIRMING_BACKUP)).rowcount:
+        return f"{AT_RISK} Replace the * in synchronous_standby_names with names, because it matches pg_receivewal."
     is_asynchronous, is_local = await (await connection.execute(READ_REPLICATION)).fetchone() or (False, False)
     if is_asynchronous:
         return f"{AT_RISK} Set synchronous_standby_names, or Patroni's synchronous_mode."

@@ -9,18 +9,22 @@ caller gets Unavailable.
 import asyncio
 import select
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+import threading
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import Any, Final, LiteralString, Self, TypeVar
 from weakref import WeakSet
 
 import psycopg
+import structlog
 from psycopg.pq import TransactionStatus
+from structlog.typing import FilteringBoundLogger
 
 from postseal.database.exchange import Call, Connection, Result, Statement, exchange
 from postseal.errors import TenantFenced, Unavailable
 
 T = TypeVar("T")
+_log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
 LOCK_TIMEOUT: LiteralString = "2s"
 """Generous: a group commit holds its locks for a few milliseconds."""
@@ -31,6 +35,11 @@ TRANSACTION_TIMEOUT: LiteralString = "12s"
 """Releases the locks of a process that froze while it sent or received. PostgreSQL has it from version 17 on."""
 DATABASE_DEADLINE_S = 10.0
 """The client-side deadline, for a server that does not respond. The server's shorter timeouts give better errors."""
+SLOW_COMMIT_S = 10.0
+SLOW_COMMIT_ADVICE = (
+    "The commit is still waiting, probably for a synchronous standby. Start the standby, and the command continues. "
+    "If you interrupt the command, the commit may still take effect."
+)
 CANCEL_GRACE_S = 0.5
 """How long work may continue after its caller was cancelled. Interrupting it means closing its connection."""
 INTERRUPT_WAIT_S = 1.0
@@ -238,6 +247,17 @@ async def require_replicated(connection: Connection) -> None:
     _replicated.add(connection)
 
 
+@contextmanager
+def reporting_slow_commit() -> Generator[None]:
+    """Log if the block takes long. There is no deadline, because a standby may need long for a large transaction."""
+    timer = threading.Timer(SLOW_COMMIT_S, lambda: _log.error("commit_waiting", advice=SLOW_COMMIT_ADVICE))
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
 async def in_transaction(
     connection: Connection, work: Callable[[Connection], Awaitable[T]], tenant: str | None = None
 ) -> T:
@@ -338,7 +358,8 @@ async def within_deadline(connection: Connection, work: Coroutine[Any, Any, T], 
         raise
     if not done:
         await _interrupt(connection, task)
-        raise Unavailable(f"the database did not answer within {deadline_s:g} s: check its load and the network")
+        advice = "check its load, the network and any synchronous standby"
+        raise Unavailable(f"the database did not answer within {deadline_s:g} s: {advice}")
     return task.result()
 
 

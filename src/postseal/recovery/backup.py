@@ -46,7 +46,7 @@ from postseal.database.migrate import (
     schema_version,
 )
 from postseal.database.pool import Part, connect
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection, reporting_slow_commit
 from postseal.delivery.failover import begin_timeline
 from postseal.errors import ArchiveError
 from postseal.private_files import exists, sync_folder, write_private
@@ -54,7 +54,7 @@ from postseal.process import exit_if_signalled, run_until_signal
 from postseal.recovery.cells import allow_long_work, skip_stream_ids
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
 from postseal.recovery.verify import Report, accept_read_only, run_checks
-from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
+from postseal.recovery.watchdog import watched, watching
 from postseal.registry.operation import record_event
 
 FORMAT = "postseal-backup/3"

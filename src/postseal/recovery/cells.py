@@ -21,10 +21,17 @@ from psycopg.rows import TupleRow
 from postseal.database.access import Access, connect_at_startup, limiting_wait
 from postseal.database.migrate import check_durability, find_failover_risk, require_current_schema
 from postseal.database.pool import connect
-from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, SEARCH_PATH, CommitWitness, Connection
+from postseal.database.transaction import (
+    BEGIN,
+    IDLE_IN_TRANSACTION_TIMEOUT,
+    SEARCH_PATH,
+    CommitWitness,
+    Connection,
+    reporting_slow_commit,
+)
 from postseal.errors import AdminError, Reason
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
-from postseal.recovery.watchdog import reporting_slow_commit, watched
+from postseal.recovery.watchdog import watched
 
 CELL_BITS = 40
 LOCK_WAIT_MS = 4_000

@@ -29,13 +29,13 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from postseal.database.migrate import find_durability_problem
+from postseal.database.transaction import reporting_slow_commit
 from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment_key_file, read_fingerprint
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, last_rollback
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
 from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
-from postseal.recovery.watchdog import reporting_slow_commit
 from postseal.registry.operation import record_event
 from postseal.registry.retention import is_on_hold
 from postseal.registry.signing_keys import PemFolder, SigningFailed, folder_of, path_of

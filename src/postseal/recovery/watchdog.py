@@ -1,4 +1,4 @@
-"""Keep a long command from waiting in silence for a frozen server or a standby, and from holding locks when it freezes.
+"""Keep a long command from waiting in silence for a frozen server, and from holding locks when it freezes.
 
 The command's statements have no deadline, and the kernel of a frozen server still answers TCP keepalives. A thread
 therefore logs in to the same server at intervals. A refused login counts as an answer, because the server may be full.
@@ -31,11 +31,6 @@ PROBE_EVERY_S = 10.0
 SILENT_S = 60.0
 CHECK_EVERY_S = 0.1
 GUARD_EVERY_S = 1.0
-SLOW_COMMIT_S = 10.0
-SLOW_COMMIT_ADVICE = (
-    "The commit is still waiting, probably for a synchronous standby. Start the standby, and the command continues. "
-    "If you interrupt the command, the commit may still take effect."
-)
 MISSING_GUARD_ADVICE = (
     "The command continues, but it may keep its locks if it freezes. "
     "Allow its login a second connection (CONNECTION LIMIT, max_connections) and the use of plpgsql."
@@ -158,14 +153,3 @@ async def _wait_for_silence(conninfo: str) -> None:
             async with asyncio.timeout(SILENT_S):
                 with suppress(psycopg.Error, OSError), closing_failed_login():
                     await (await psycopg.AsyncConnection.connect(conninfo)).close()
-
-
-@contextmanager
-def reporting_slow_commit() -> Generator[None]:
-    """Log if the block takes long. There is no deadline, because a standby may need long for a large transaction."""
-    timer = threading.Timer(SLOW_COMMIT_S, lambda: _log.error("commit_waiting", advice=SLOW_COMMIT_ADVICE))
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
