@@ -87,16 +87,26 @@ def test_point_in_time_recovery_undoes_a_mistake_and_can_be_repeated(typed: Type
 
 
 @pytest.mark.parametrize(
-    ("streamed", "exit_code"),
-    [("1 2", 0), ("1 2.partial", 0), ("1.partial", 1), ("1 3.partial", 255), ("", 255)],
-    ids=["whole", "partial", "ended", "gap", "empty"],
+    ("files", "wanted", "exit_code"),
+    [
+        pytest.param("#1 #2", "#2", 0, id="whole"),
+        pytest.param("#1 #2.partial", "#2", 0, id="partial"),
+        pytest.param("#1.partial", "#2", 1, id="ended"),
+        pytest.param("#1", "00000001.history", 1, id="first timeline"),
+        pytest.param("pg_wal/#2 #3", "#2", 1, id="only in the backup"),
+        pytest.param("#1 #3.partial", "#2", 255, id="gap"),
+        pytest.param("#2/file", "#2", 255, id="failed copy"),
+        pytest.param("", "#2", 255, id="empty"),
+    ],
 )
-def test_a_missing_wal_file_is_not_taken_for_the_end(tmp_path: Path, streamed: str, exit_code: int):
+def test_a_missing_wal_file_is_not_taken_for_the_end(tmp_path: Path, files: str, wanted: str, exit_code: int):
     """Regression: the recovery reported success, and later acknowledged events were missing."""
     script, prefix = PAGE.partition("restore-wal <<'END'\n")[2].partition("\nEND\n")[0], "00000001" + "0" * 15
-    for name in streamed.split():
-        (tmp_path / f"{prefix}{name}").touch()
-    assert subprocess.call(["sh", "-c", script, "sh", tmp_path, f"{prefix}2", "copy"], cwd=tmp_path) == exit_code
+    for name in files.replace("#", prefix).split():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    command = ["sh", "-c", script, "sh", tmp_path, wanted.replace("#", prefix), "copy"]
+    assert subprocess.call(command, cwd=tmp_path) == exit_code
     assert (tmp_path / "copy").exists() is (exit_code == 0)
 
 

@@ -63,7 +63,7 @@ MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
 RECOVERY_ADVICE = (
-    "Check recovery.signal. No WAL file may be missing, and PostgreSQL's user must be able to read them all. "
+    "Check recovery.signal against docs/recovery.md. The WAL must have no gap, and be readable for PostgreSQL's user. "
     "The target must be a time before the last commit. To choose an earlier target, start again from the backup."
 )
 SPACE_ADVICE = "The disk of the data directory is full. Free some space, but delete no file of the database."
