@@ -25,7 +25,11 @@ def test_an_empty_setting_is_refused(name: str, tmp_path: Path):
         load_settings({}, overrides={name: ""})
 
 
-@pytest.mark.parametrize("variable", ["POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR"])
-def test_an_empty_variable_does_not_select_the_default_database(variable: str):
-    with pytest.raises(StartupError, match=f"{variable} is empty"):
-        load_settings({variable: ""})
+@pytest.mark.parametrize("name", ["CONFIG", "DATABASE_URL", "DATA_DIR", "SIGNING_KEYS_DIR", "DEPLOYMENT_KEY_FILE"])
+def test_an_empty_variable_does_not_select_the_default_location(name: str):
+    with pytest.raises(StartupError, match=f"POSTSEAL_{name}"):
+        load_settings({f"POSTSEAL_{name}": ""})
+
+
+def test_an_option_overrides_an_empty_variable():
+    assert load_settings({"POSTSEAL_DATA_DIR": ""}, overrides={"data_dir": "/srv"}).data_dir == "/srv"

@@ -24,14 +24,14 @@ OTHER_VARIABLES = {
     "URL",
 }
 """Variables that share the prefix but are not settings. `POSTSEAL_TEST_*` is ignored too."""
-DATABASE_VARIABLES = ("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR")
-"""The variables that select the database."""
 
 MAX_PORT = 65_535
 SECONDS_PER_HOUR, SECONDS_PER_DAY = 3_600, 86_400
 MAX_RETENTION_DAYS = 36_500
 MAX_ATTEMPTS = 100
 PATHS = {"data_dir", "roles_file", "kinds_dir", "signing_keys_dir", "deployment_key_file", "ca_file"}
+LOCATIONS = {"database_url", "data_dir", "roles_file", "signing_keys_dir", "deployment_key_file"}
+"""An empty variable is an error for these settings, because a container would lose the data in the default location."""
 
 _UNKNOWN = re.compile(r"unknown field `([^`]*)`")
 
@@ -195,16 +195,17 @@ def load_settings(
 
     Raises StartupError, which names the setting but never its value.
     """
-    if file is None and (named := environment.get(ENVIRONMENT_PREFIX + "CONFIG")):
+    if file is None and (named := environment.get(ENVIRONMENT_PREFIX + "CONFIG")) is not None:
+        if not named:
+            raise StartupError("the variable POSTSEAL_CONFIG is empty: name a settings file, or unset it")
         file = Path(named)
     values = (_from_file(file) if file else {}) | _from_environment(environment)
     values |= {name: value for name, value in (overrides or {}).items() if value is not None}
     for name in Settings.__struct_fields__:
         if values.get(name) == "":  # An unset shell variable must not select another database, folder or address.
-            raise StartupError(f"setting {name} is empty: give it a value, or omit it")
-    for variable in DATABASE_VARIABLES:  # A missing secret must not start an embedded database in a container.
-        if environment.get(variable) == "":
-            raise StartupError(f"the variable {variable} is empty: give it a value, or unset it")
+            raise StartupError(
+                f"setting {name} is empty: give it a value, or omit it and unset POSTSEAL_{name.upper()}"
+            )
     values |= {name: _expand_home(name, values[name]) for name in PATHS & values.keys()}
     try:
         settings = msgspec.convert(values, Settings, strict=False)
@@ -238,7 +239,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
             continue
         if name.lower() not in Settings.__struct_fields__ or not name.isupper():
             raise StartupError(f"the variable {variable} is not a setting: correct or remove it")
-        if text:
+        if text or name.lower() in LOCATIONS:
             is_list = isinstance(getattr(Settings(), name.lower()), tuple)
             values[name.lower()] = [part.strip() for part in text.split(",")] if is_list else text
     return values

@@ -21,8 +21,10 @@ from postseal.database.pool import Database, Part, conninfo_for
 from postseal.errors import StartupError
 from postseal.private_files import exists
 from postseal.process import defer_signals, explaining_forced_exit, run_until_signal
-from postseal.settings import DATABASE_VARIABLES, Settings, load_settings
+from postseal.settings import Settings, load_settings
 from postseal.wire.envelope import KEYID
+
+DATABASE_VARIABLES = ("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR")
 
 T = TypeVar("T")
 TenantName = Annotated[str, Argument(metavar="TENANT", help="The tenant.", show_default=False)]
