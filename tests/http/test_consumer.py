@@ -9,6 +9,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -423,6 +424,18 @@ def test_closing_does_not_wait_for_a_frozen_service(
     with ThreadPoolExecutor(1) as thread, socket.create_server(("127.0.0.1", 0)) as frozen:
         url = f"{scheme}://127.0.0.1:{frozen.getsockname()[1]}"
         thread.submit(Feed(url, "credential", project="apollo", subscription="billing").close).result(WAIT_LIMIT_S)
+    assert "may repeat events: the service did not respond in time" in caplog.text
+
+
+def test_closing_does_not_wait_for_a_name_server(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
+    is_over = threading.Event()
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: is_over.wait() and [])
+    monkeypatch.setattr(feed_module, "CLOSE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(Feed, "_has_unsaved_ack", lambda _: True)
+    feed = Feed("http://silent.example", "credential", project="apollo", subscription="billing", allow_http=True)
+    with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
+        stack.callback(is_over.set)
+        thread.submit(feed.close).result(WAIT_LIMIT_S)
     assert "may repeat events: the service did not respond in time" in caplog.text
 
 

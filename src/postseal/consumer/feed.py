@@ -10,7 +10,7 @@ import os
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from functools import partial
 from numbers import Integral, Real
 from typing import Final, Literal, Self, cast
@@ -22,7 +22,7 @@ from postseal.consumer.events import Cursor, Event, Missing, Verifier
 from postseal.consumer.transport import Transport, log, require_names
 from postseal.device.failover import LastResponse
 from postseal.device.http import upkeep_pause_s
-from postseal.device.system import start_timer
+from postseal.device.system import call_within
 from postseal.errors import REPEATED_PAGE, Refused, Unavailable, Unreachable, require_type
 from postseal.sensitive import hides_locals
 from postseal.threads import run_in_thread
@@ -141,12 +141,13 @@ class _Reader:
         """Mark `event` and all earlier events as handled. Raises ValueError without a subscription.
 
         This never blocks. The feed saves its cursor about once a second during iteration, and when it is closed.
+        A missing item needs no acknowledgement, so a call from `on_missing` does nothing.
         """
         if not self._subscription_path:
             raise ValueError("Only a subscription takes acknowledgements. Pass subscription, or store event.position.")
         require_type(Cursor, "an event of this feed", event=event)
         if event.position > self._yielded_position:
-            if isinstance(event, Missing):  # The cursor passes missing items by itself.
+            if isinstance(event, Missing):
                 return
             raise ValueError("This feed has not yielded the event. Acknowledge it on the feed that it came from.")
         if event.position > self._handled.position:
@@ -277,13 +278,11 @@ class _Reader:
     def _close(self) -> None:
         self._transport.close()
         if self._has_unsaved_ack():
-            with closing(self._new_transport(retry_for_s=CLOSE_RETRY_S)) as transport, ExitStack() as stack:
+            with closing(self._new_transport(retry_for_s=CLOSE_RETRY_S)) as transport:
                 try:
-                    stack.callback(start_timer(CLOSE_TIMEOUT_S, transport.close).cancel)
-                    self._save_cursor(transport)
+                    call_within(CLOSE_TIMEOUT_S, partial(self._save_cursor, transport))
                 except (Refused, Unavailable, Unreachable) as error:
-                    cause = "the service did not respond in time" if transport.closed.is_set() else error
-                    log.warning("postseal: the cursor was not saved, so the next reader may repeat events: %s", cause)
+                    log.warning("postseal: the cursor was not saved, so the next reader may repeat events: %s", error)
 
 
 class Feed(_Reader):

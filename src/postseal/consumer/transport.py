@@ -175,7 +175,7 @@ class Transport:
         while not (self.closed.is_set() or cancelled.is_set()):
             reason, is_fenced, started_s = "", False, time.monotonic()
             left_s = max(deadline_s - started_s, 0.0) if deadline_s else self._retry_for_s
-            # Only a response ends an outage, so a long poll must leave time for another retry.
+            # During an outage, poll for at most half of the remaining time, so that another retry fits.
             poll_s = max(min(wait_s * self._scale, wait_ends_s - started_s, left_s / 2 if deadline_s else wait_s), 0)
             scaled = {"limit": math.ceil(limit * self._scale)} if limit else {}
             scaled |= {"wait": math.ceil(poll_s)} if wait_s else {}
