@@ -6,7 +6,8 @@ import ssl
 from pathlib import Path
 
 MAX_CERT_FILE_BYTES = 16 * 2**20
-PEM_MARKER = re.compile(rb"^(?:\xef\xbb\xbf)?-----[A-Z0-9 ]+ CERTIFICATE-----[ \t\r]*$", re.MULTILINE)
+BEGIN_LINE = re.compile(rb"^(\xef\xbb\xbf)?-----BEGIN [A-Z0-9 ]*CERTIFICATE-----\s*$", re.MULTILINE)
+TEXT_AFTER_END = re.compile(rb"^-----END CERTIFICATE-----[ \t]*\S", re.MULTILINE)
 
 
 def create_client_context() -> ssl.SSLContext:
@@ -24,13 +25,14 @@ def advise_on_cert_file() -> str | None:
     if path := os.environ.get("SSL_CERT_FILE"):
         try:
             with Path(path).open("rb") as file:
-                markers = PEM_MARKER.findall(text := file.read(MAX_CERT_FILE_BYTES))
+                text = file.read(MAX_CERT_FILE_BYTES)
         except OSError as error:
             return f"check SSL_CERT_FILE, because {path} cannot be read ({error.strerror})"
         # OpenSSL drops the whole file if one BEGIN has no END, or if two certificates share a line.
         # Parsing the certificates would block an event loop.
+        is_dropped = text.count(b" CERTIFICATE-----") % 2 or TEXT_AFTER_END.search(text)
         # An empty file is intended if the certificates are in SSL_CERT_DIR.
-        if len(markers) % 2 or b"CERTIFICATE----------BEGIN" in text or not (markers or os.environ.get("SSL_CERT_DIR")):
+        if is_dropped or not (BEGIN_LINE.search(text) or os.environ.get("SSL_CERT_DIR")):
             causes = "it is empty, truncated, indented or not PEM, or a line break is missing"
             return f"check SSL_CERT_FILE, because {path} has no usable certificate ({causes})"
     return None

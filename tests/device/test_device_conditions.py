@@ -721,3 +721,11 @@ def test_a_step_of_the_clock_does_not_end_a_condition(tmp_path: Path, monkeypatc
     monkeypatch.setattr(time, "clock_gettime", lambda clock: read_clock(clock) + 700)
     conditions.expire("commands of apollo", 600)
     assert not conditions.current()
+
+
+@pytest.mark.parametrize("subject", ["commands of apollo", "results", "signing keys"])
+def test_the_recovery_of_a_plural_subject_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture, subject: str):
+    caplog.set_level("INFO", "postseal.device")
+    (conditions := Conditions(tmp_path)).report(subject, "failed", "failed")
+    conditions.clear(subject)
+    assert caplog.messages[-1] == f"{subject} work again"

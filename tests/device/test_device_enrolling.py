@@ -633,7 +633,7 @@ def test_enrolment_outlasts_an_outage_after_a_long_rate_limit(
     pauses = list[float]()
 
     def respond(_request: object) -> bytes | None:
-        return answer(("429 X", "502 X")[len(pauses)], b"<html>") if len(pauses) < 2 else None
+        return answer(("502 X", "429 X", "502 X")[len(pauses)], b"<html>") if len(pauses) < 3 else None
 
     monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", 30.0)
     monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: 60 * len(pauses)))

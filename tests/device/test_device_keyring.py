@@ -506,8 +506,9 @@ def test_an_open_device_follows_its_home_from_a_lost_keyring_to_files(plane: Pla
         require_once(plane, device, "sensor", sent)
 
 
+@pytest.mark.parametrize("is_write", [False, True])
 def test_a_keyring_that_starts_late_replaces_the_fallback(
-    kept_home: Path, ring: PlaintextKeyring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kept_home: Path, ring: PlaintextKeyring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_write: bool
 ):
     fallback = PlaintextKeyring()
     fallback.file_path = str(tmp_path / "empty.cfg")
@@ -517,8 +518,9 @@ def test_a_keyring_that_starts_late_replaces_the_fallback(
         "keyring.backend.get_all_keyring", Mock(return_value=found, reset=lambda: found.insert(0, ring))
     )
     with Device(kept_home) as device:
-        with pytest.raises(KeyUnusable, match="has no key"):
-            send(device, 1)
+        use_key = KeyStore(Home(kept_home)).generate if is_write else lambda: send(device, 1)
+        with pytest.raises(HomeUnusable, match="PlaintextKeyring"):
+            use_key()
         assert len(send(device, 1)) == 1
 
 

@@ -594,7 +594,7 @@ def _proxy_error(
 ) -> Unreachable:
     for name in ("HTTPS_PROXY", "NO_PROXY"):
         if os.environ.get(name.lower()) not in (None, os.environ.get(name)):
-            remedy += f". The lowercase {name.lower()} is set and overrides {name}"
+            remedy += f". The lowercase {name.lower()} overrides {name}, so check that variable"
     return failure(problem, advice=f"{RETRIES} {remedy}.", code="proxy_failed")
 
 

@@ -4,6 +4,7 @@ import hashlib
 import sqlite3
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Generator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
@@ -539,7 +540,7 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
 
     A fleet behind one address exceeds the rate limit when its devices are installed together.
     """
-    waits: dict[str, tuple[Backoff, float]] = {}  # By cause, so that a long rate limit leaves time for an outage.
+    backoffs, spent_s = defaultdict[str, Backoff](Backoff), defaultdict[str, float](float)  # Each cause has its limit.
 
     def wait(status: int | None, retry_after_s: float | None) -> bool:
         """Pause and return True if the request should be repeated."""
@@ -549,14 +550,16 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
             cause, limit_s = "the service is unavailable", OUTAGE_WAIT_S
         else:
             return False
-        backoff, deadline_s = waits.setdefault(cause, (Backoff(), time.monotonic() + limit_s))
-        if time.monotonic() + (pause_s := backoff.pause_s(retry_after_s)) > deadline_s:
+        pause_s = backoffs[cause].pause_s(retry_after_s)
+        spent_s[cause] += time.monotonic() - sent_s + pause_s
+        if spent_s[cause] > limit_s:
             return False
         log.warning("%s: trying again in %.1f s", cause, pause_s)
         time.sleep(pause_s)
         return True
 
     while True:
+        sent_s = time.monotonic()
         try:
             response = http.post("/v1/enrolments", document)
             if not (response.problem and wait(response.problem.status, response.retry_after_s)):

@@ -41,7 +41,7 @@ class Failures:
         """Clear the conditions that end with this command's result."""
         self._conditions.clear(_own_subject(delivery))
         if not self._has_other_failure(delivery):
-            self._conditions.clear(f"commands of {delivery.project}", f"commands of {delivery.project} run again")
+            self._conditions.clear(f"commands of {delivery.project}")
 
     def expire(self, unchecked: Container[str], unsettled_s: float, settling: Container[str]) -> None:
         """After an empty claim, clear the conditions about overdue commands outside the `unchecked` projects.

@@ -704,7 +704,8 @@ class Conditions:
         if was_reported and subject == "receiving" and (keys := self.get("signing keys")):
             was_reported = keys.code != "signing_keys_replaced"  # Claims work again, but no command can run.
         if was_reported:
-            condition_log.info("%s", recovery or f"{subject} works again", extra={"subject": subject})
+            verb = "work" if subject.startswith("commands ") or subject.endswith(("results", " keys")) else "works"
+            condition_log.info("%s", recovery or f"{subject} {verb} again", extra={"subject": subject})
 
     def read_age_s(self, subject: str) -> float:
         """Return the seconds since the subject's condition last changed, or 0 if unknown.

@@ -125,7 +125,7 @@ class KeyStore:
 
     @property
     def _uses_keyring(self) -> bool:
-        """Whether the keys are in the keyring. After its loss, another process can enrol the home with key files."""
+        """Whether the keys are in the keyring. If the keyring is lost, another process can enrol with key files."""
         with suppress(OSError):
             return bool(self._keyring) and (exists(self._keyring_marker) or not exists(self._folder))
         return True
@@ -273,6 +273,7 @@ class KeyStore:
         """Use the first writable backend, but refuse a fallback that the user did not choose."""
         for name, backend in self._list_backends():
             if self._is_fallback(backend):
+                self._detect_backends(None)
                 raise HomeUnusable(f"a new key was not stored: the fallback keyring {name} may be unsafe", NO_FALLBACK)
             with suppress(NotImplementedError):  # The backend is read-only.
                 backend.set_password(KEYRING_SERVICE, key.keyid, base64.b64encode(key.seed).decode("ascii"))

@@ -322,7 +322,7 @@ class Results:
                         each for each in left if not (each.is_substitute or each.event_identity in whole)
                     ]
         if not left:
-            self._home.conditions.clear("results", "results of commands can be stored again")
+            self._home.conditions.clear("results")
         return is_recorded or not left
 
     def _report_damage(self, results: list[Result], *, is_damaged: bool) -> bool:

@@ -178,6 +178,6 @@ class TrustedKeys:
                 self._store.write(
                     update, msgspec.json.encode(latest.trusted()).decode(), latest.version, identity.keyid
                 )
-            self._conditions.clear("signing keys", "the tenant's signing keys are usable again")
+            self._conditions.clear("signing keys")
             self._keyset, self.are_replaced = latest, False
         self._fetched_s = uptime_s()
