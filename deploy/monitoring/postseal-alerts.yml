@@ -42,7 +42,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A failover can lose acknowledged events. Make replication synchronous.
+          summary: A failover can lose acknowledged events. See failover_unsafe in the log.
 
       - alert: PostsealNotAccepting
         expr: postseal_accepting == 0

@@ -423,7 +423,7 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
     if delivery.mode == "push" and delivery.destination_failing_since_ms is not None:
         return Why(Wait.DESTINATION_FAILING, f"The destination is failing ({last_code}); {retry}")
     if delivery.is_rate_limited:
-        advice = "If it has recovered, run `postseal delivery send-now --all` for this destination."
+        advice = f"If it has recovered, use `postseal delivery send-now --all --destination {delivery.destination}`."
         return Why(Wait.RECEIVER_BUSY, f"The receiver has refused requests, so deliveries are sent slowly. {advice}")
     return None
 
