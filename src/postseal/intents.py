@@ -14,6 +14,7 @@ Any language can run the same statement. This module needs only the standard lib
 """
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -31,7 +32,7 @@ _INSERT: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Intent:
-    """A delivery request. The methods raise ValueError if `data` cannot be encoded as JSON.
+    """A delivery request. Create it with `intent`.
 
     `delivery` becomes the delivery's id. If the idempotency key was used before, the earlier delivery keeps its id and
     this id is never used.
@@ -94,13 +95,16 @@ def intent(
     attempt_limit: int | None = None,
     expires_at: datetime | None = None,
 ) -> Intent:
-    """Create an intent with a new delivery id. `data` is the payload data, including `kind`.
+    """Create an intent with a new delivery id. `data` is the payload data, including `kind`. It is copied.
 
-    Repeating `idempotency_key` with the same content sends nothing new. Raises ValueError if `expires_at` has no time
-    zone, or is not between 1970 and 2100-01-01.
+    Repeating `idempotency_key` with the same content sends nothing new. Raises ValueError if the key is malformed, if
+    `data` cannot be encoded as JSON, or if `expires_at` has no time zone or is not between 1970 and 2100-01-01.
     """
+    if not re.fullmatch("[A-Za-z0-9._:-]{1,128}", str(idempotency_key)):
+        raise ValueError("idempotency_key must have 1 to 128 of A-Z a-z 0-9 . _ : - (use a hash for other text)")
     if expires_at is not None and expires_at.tzinfo is None:
         raise ValueError("expires_at needs a time zone")
     if expires_at is not None and not 0 <= expires_at.timestamp() <= _LATEST_EXPIRY_S:
         raise ValueError("expires_at must be between 1970 and 2100-01-01: omit it if the delivery should not expire")
-    return Intent(tenant, project, destination, data, idempotency_key, attempt_limit, expires_at, uuid4())
+    copied = json.loads(_json(data))  # The caller may reuse its dict before it inserts this intent.
+    return Intent(tenant, project, destination, copied, idempotency_key, attempt_limit, expires_at, uuid4())

@@ -317,6 +317,19 @@ def test_non_json_data_fails_before_the_insert(value: object) -> None:
         new_intent(data={"kind": "x", "revision": value}).psycopg()
 
 
+def test_later_changes_to_the_data_do_not_change_an_intent() -> None:
+    """Regression: a loop that reused its dict sent the last payload under every key."""
+    one = new_intent(data={"kind": "x", "jobs": (jobs := [1])})
+    jobs.append(2)
+    assert '{"kind":"x","jobs":[1]}' in one.psycopg()[1]
+
+
+@pytest.mark.parametrize("key", ["", "a@b.example", "a\n", "a" * 129], ids=len)
+def test_a_malformed_key_fails_before_the_insert(key: str) -> None:
+    with pytest.raises(ValueError, match="1 to 128 of A-Z"):
+        new_intent(idempotency_key=key)
+
+
 def test_data_may_be_any_mapping() -> None:
     assert '{"kind":"x"}' in new_intent(data=MappingProxyType({"kind": "x"})).psycopg()[1]
 
