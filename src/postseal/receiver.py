@@ -53,12 +53,10 @@ class EnvelopeKeys:
         self._lock = threading.Lock()
 
     def find(self, keyid: str) -> bytes | None:
-        """Return a public key. An unknown id reloads the set, at most every RELOAD_INTERVAL_S, to follow rotations.
+        """Return a public key. Reloads the set at most every RELOAD_INTERVAL_S, to follow rotations and revocations.
 
         Raises KeysUnreadable if the id is unknown and the last reload failed.
         """
-        if key := self._keys.get(keyid):
-            return key
         with self._lock:
             if self._clock() >= self._reload_at_s:
                 try:
@@ -66,7 +64,7 @@ class EnvelopeKeys:
                 except KeysUnreadable as error:
                     self._error = str(error)
                 self._reload_at_s = self._clock() + RELOAD_INTERVAL_S
-            if self._error:
+            if self._error and keyid not in self._keys:
                 raise KeysUnreadable(self._error)
             return self._keys.get(keyid)
 

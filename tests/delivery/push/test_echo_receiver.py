@@ -148,6 +148,12 @@ def test_unknown_key_causes_one_reload_per_interval():
         assert list(threads.map(keys.find, [OTHER_KEYID] * 5)) == [OTHER_KEY] * 5
 
 
+def test_a_revoked_key_is_forgotten():
+    keys = EnvelopeKeys(Mock(side_effect=[key_set(KEY), key_set(OTHER_KEY)]), clock := Mock(return_value=0))
+    clock.return_value = 5
+    assert keys.find(KEYID) is None
+
+
 def test_failed_reload_asks_for_a_retry_and_keeps_known_keys():
     keys = EnvelopeKeys(Mock(side_effect=[key_set(KEY), KeysUnreadable("down")]), clock := Mock(return_value=0))
     clock.return_value = 5
