@@ -44,6 +44,18 @@ def test_backup_and_restore_round_trip(
         assert "device-01" in on_database("device", "list", "acme").text
 
 
+def test_a_backup_names_the_schemas_of_applications(on_database: Cli, access: Access, tmp_path: Path) -> None:
+    """An application that inserts intents shares the database, and the documented restore replaces that database."""
+    with as_owner(access) as owner:
+        owner.execute("CREATE SCHEMA shop CREATE TABLE orders (); CREATE TEMPORARY TABLE cart ()")
+        try:
+            ran = on_database("backup", "--to", tmp_path / "archive")
+        finally:
+            owner.execute("DROP SCHEMA shop CASCADE")
+    assert ran.code == 0
+    assert "these schemas: shop. Back them up" in ran.err
+
+
 def test_a_restore_names_the_fleet_codes_that_are_valid(on_database: Cli, access: Access, tmp_path: Path) -> None:
     """A code that was revoked or used up after the backup enrols devices again."""
     enrol(access)

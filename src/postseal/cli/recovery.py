@@ -73,8 +73,11 @@ def backup_database(
     from postseal.registry.signing_keys import folder_of
 
     settings, archive = session.settings, to.expanduser().absolute()
+    others: list[str] = []
     with session.access(as_owner=True) as access:
-        manifest = back_up(access, archive)
+        manifest = back_up(access, archive, others.append)
+    if others:
+        say(f"warning: the archive lacks the tables of these schemas: {', '.join(others)}. Back them up separately.")
     excluded = {
         "deploymentKeyFile": str(deployment_key_file(settings)),
         "signingKeysDir": str(folder_of(settings)),

@@ -180,11 +180,19 @@ HIDDEN_SEQUENCES: LiteralString = """
 SELECT true FROM pg_sequence JOIN pg_class ON oid = seqrelid
 WHERE relnamespace = 'postseal'::regnamespace AND NOT has_sequence_privilege(seqrelid, 'SELECT, USAGE')
 """
+# The schemas that have tables of applications. An extension creates its own tables again.
+OTHER_SCHEMAS: LiteralString = """
+SELECT DISTINCT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE relkind = 'r' AND nspname !~ '^pg_' AND nspname NOT IN ('postseal', 'information_schema')
+  AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
+ORDER BY nspname
+"""
 
 
-def back_up(access: Access, archive: Path) -> Manifest:
+def back_up(access: Access, archive: Path, on_other_schema: Callable[[str], object] = lambda _: None) -> Manifest:
     """Write an archive to a new folder, which gets its final name only once it is complete.
 
+    The archive has only postseal's tables. `on_other_schema` gets the name of each other schema that has tables.
     Raises ArchiveError, StartupError, OSError, or psycopg.Error if the login cannot read every row.
     """
     if os.path.lexists(archive):
@@ -198,6 +206,8 @@ def back_up(access: Access, archive: Path) -> Manifest:
             rows = {table: _dump_table(connection, table, folder, files) for (table,) in connection.execute(TABLES)}
             # Sequences ignore the snapshot. Read last, they cannot be behind the rows.
             sequences = dict(connection.execute(SEQUENCES, [MAX_SEQUENCE_VALUE]).fetchall())
+            for [name] in connection.execute(OTHER_SCHEMAS):
+                on_other_schema(name)
         manifest = build_manifest(folder, version, server, taken_at, rows, sequences)
         exit_if_signalled()
         write_manifest(folder, manifest)
