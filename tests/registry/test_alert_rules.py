@@ -363,6 +363,17 @@ async def test_an_overdue_command_is_reported_only_if_its_device_could_handle_it
     }
 
 
+async def test_an_outage_does_not_resolve_the_alert_of_a_stalled_command(watched: Watched):
+    watched.watch("no_progress")
+    watched.add_devices(["kiosk"])
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("kiosk")], "test")
+    assert await watched.evaluate("UPDATE queue SET due_at = now() - interval '1 day'", WAIT, WAIT) == ["firing"]
+    outage = "UPDATE alert_feeds SET evaluated_at = now() - interval '1 hour'"
+    assert await watched.evaluate(f"{SILENCE}; {WAIT}; {outage}", WAIT) == ["firing"]
+    stays_away = "UPDATE alert_feeds SET resumed_at = now() - interval '17 minutes'"
+    assert await watched.evaluate(stays_away, WAIT) == ["firing", "resolved"]
+
+
 TWO_MINUTES_PASS = """
     UPDATE incidents SET changed_at = changed_at - interval '2 minutes';
     UPDATE queue SET due_at = due_at - interval '2 minutes';

@@ -114,7 +114,7 @@ FIVE_MINUTES_PASS = """
     [
         pytest.param("15 minutes", "SELECT", "SELECT", 1, id="no outage"),
         pytest.param("15 minutes", OUTAGE, "SELECT", 4, id="one outage"),
-        pytest.param("15 minutes", OUTAGE, OUTAGE, 4, id="repeated outages"),
+        pytest.param("15 minutes", OUTAGE, f"{WAIT}; {OUTAGE}", 6, id="repeated outages"),
         pytest.param("3 days", OUTAGE, "SELECT", 13, id="long limit"),
     ],
 )

@@ -187,7 +187,8 @@ OBSERVE_UNCLAIMED: LiteralString = OBSERVE.replace(
     "{query}", "SELECT project, destination, '' FROM ({unclaimed} ORDER BY d.stream LIMIT %(max_devices)s) AS u"
 ).replace("{unclaimed}", UNCLAIMED)
 # A device on a timer may have missed its run during an outage. So `device_silent` also waits for the project's silence
-# limit after an outage, but at most an hour. That wait starts no later than the incident, so outages cannot add up.
+# limit after an outage, but at most an hour. Each further outage restarts that wait, because a brief start gives the
+# devices no time to return. Restarts end six hours after the incident began, so that the alert always fires.
 ANNOUNCE: LiteralString = """
 WITH due AS (
     SELECT ctid FROM incidents i
@@ -195,7 +196,7 @@ WITH due AS (
       AND (changed_at > clock_timestamp() OR now() - make_interval(secs => %(delay_s)s) >= greatest(
           changed_at,
           CASE WHEN kind = 'device_silent' THEN
-              least(changed_at, (SELECT resumed_at FROM alert_feeds WHERE tenant = %(tenant)s))
+              least(changed_at + interval '6 hours', (SELECT resumed_at FROM alert_feeds WHERE tenant = %(tenant)s))
               + least(interval '1 hour', (SELECT max_silence FROM projects j
                                           WHERE j.tenant = i.tenant AND j.project = i.project))
           END
