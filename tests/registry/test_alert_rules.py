@@ -370,7 +370,7 @@ async def test_an_outage_does_not_resolve_the_alert_of_a_stalled_command(watched
     assert await watched.evaluate("UPDATE queue SET due_at = now() - interval '1 day'", WAIT, WAIT) == ["firing"]
     outage = "UPDATE alert_feeds SET evaluated_at = now() - interval '1 hour'"
     assert await watched.evaluate(f"{SILENCE}; {WAIT}; {outage}", WAIT) == ["firing"]
-    stays_away = "UPDATE alert_feeds SET resumed_at = now() - interval '17 minutes'"
+    stays_away = "UPDATE alert_feeds SET resumed_at = now() - interval '36 minutes'"
     assert await watched.evaluate(stays_away, WAIT) == ["firing", "resolved"]
 
 

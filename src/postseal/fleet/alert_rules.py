@@ -70,8 +70,7 @@ WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS N
 # 1. UNCLAIMED finds the devices that miss commands now. Each gets an incident of the internal kind `unclaimed`. That
 #    incident never fires: its `changed_at` only records since when the device has been found.
 # 2. COMMAND_STALLED selects a device that still misses a command 16 minutes after that time and after its last result.
-# The 16 minutes cover a device that runs every 15 minutes. After an outage of the service, a device with a firing
-# alert gets the same time to return. Otherwise the outage would resolve its alert.
+# The 16 minutes cover a device that runs every 15 minutes.
 #
 # `missed_at` is the latest time by which the device had both made a request and missed a command. A device is not
 # found while its first command is in flight or in a backoff. Each `LIMIT 1` makes the planner probe once per device.
@@ -88,14 +87,8 @@ CROSS JOIN LATERAL (
                 WHEN command.expired_at IS NOT NULL THEN least(p.last_seen_at, command.expired_at) END AS missed_at
     FROM presence p
     WHERE p.tenant = d.tenant AND p.device = d.destination AND p.project = d.project
-      AND (
-          p.last_seen_at > now() - interval '16 minutes'
-          OR (SELECT resumed_at BETWEEN now() - interval '16 minutes' AND now() FROM alert_feeds
-              WHERE tenant = %(tenant)s)
-             AND (SELECT fired_at IS NOT NULL FROM incidents
-                  WHERE (tenant, kind, project, subject) = (d.tenant, 'no_progress', d.project, 'device/' || p.device))
-      )
-      AND {is_member} AND coalesce(command.due_at, command.expired_at) <= now()
+      AND p.last_seen_at > now() - interval '16 minutes' AND {is_member}
+      AND coalesce(command.due_at, command.expired_at) <= now()
     LIMIT 1
 ) AS seen
 WHERE d.tenant = %(tenant)s AND d.mode = 'pull' AND d.highest > 0 AND d.disabled_at IS NULL

@@ -188,7 +188,9 @@ OBSERVE_UNCLAIMED: LiteralString = OBSERVE.replace(
 ).replace("{unclaimed}", UNCLAIMED)
 # A device on a timer may have missed its run during an outage. So `device_silent` also waits for the project's silence
 # limit after an outage, but at most an hour. Each further outage restarts that wait, because a brief start gives the
-# devices no time to return. Restarts end six hours after the incident began, so that the alert always fires.
+# devices no time to return. The wait starts at most six hours after the incident, so that the alert always fires.
+# An outage also hides a stalled command for a while. The device may need 16 minutes to return, and COMMAND_STALLED
+# needs 16 more, so a device's `no_progress` is not resolved during that time.
 ANNOUNCE: LiteralString = """
 WITH due AS (
     SELECT ctid FROM incidents i
@@ -206,6 +208,10 @@ WITH due AS (
     SELECT ctid FROM incidents
     WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present
       AND (changed_at <= now() - make_interval(secs => %(resolve_after_s)s) OR changed_at > clock_timestamp())
+      AND NOT (kind = 'no_progress' AND starts_with(subject, 'device/') AND EXISTS (
+          SELECT FROM alert_feeds
+          WHERE tenant = %(tenant)s AND resumed_at BETWEEN now() - interval '35 minutes' AND now()
+      ))
     FOR UPDATE SKIP LOCKED
 ), fired AS (
     UPDATE incidents SET fired_at = now() WHERE ctid = ANY (ARRAY(TABLE due))
