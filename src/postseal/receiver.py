@@ -57,6 +57,8 @@ class EnvelopeKeys:
 
         Raises KeysUnreadable if the id is unknown and the last reload failed.
         """
+        if self._lock.locked() and (key := self._keys.get(keyid)):  # Another thread's reload may hang.
+            return key
         with self._lock:
             if self._clock() >= self._reload_at_s:
                 try:

@@ -20,6 +20,7 @@ from postseal.receiver import Echo, EnvelopeKeys, KeysUnreadable, Result, fetch_
 from postseal.registry.kind_schemas import load_kinds
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, to_base64url, wrap
+from until import WAIT_LIMIT_S
 
 pytestmark = pytest.mark.anyio
 
@@ -146,6 +147,17 @@ def test_unknown_key_causes_one_reload_per_interval():
     clock.return_value = 5
     with ThreadPoolExecutor(5) as threads:
         assert list(threads.map(keys.find, [OTHER_KEYID] * 5)) == [OTHER_KEY] * 5
+
+
+def test_a_known_key_does_not_wait_for_another_threads_reload():
+    def read_slowly() -> bytes:
+        assert thread.submit(keys.find, KEYID).result(WAIT_LIMIT_S) == KEY
+        return key_set(KEY, OTHER_KEY)
+
+    keys = EnvelopeKeys(read := Mock(return_value=key_set(KEY)), clock := Mock(return_value=0))
+    with ThreadPoolExecutor(1) as thread:
+        clock.return_value, read.side_effect = 5, read_slowly
+        assert keys.find(OTHER_KEYID) == OTHER_KEY
 
 
 def test_a_revoked_key_is_forgotten():
