@@ -18,7 +18,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final, LiteralString
+from typing import Any, Final, LiteralString, cast
 from uuid import UUID, uuid4
 
 _LATEST_EXPIRY_S: Final = 4_102_444_800  # 2100-01-01, the limit of the column
@@ -100,8 +100,9 @@ def intent(
     Repeating `idempotency_key` with the same content sends nothing new. Raises ValueError if the key is malformed, if
     `data` cannot be encoded as JSON, or if `expires_at` has no time zone or is not between 1970 and 2100-01-01.
     """
-    if not re.fullmatch("[A-Za-z0-9._:-]{1,128}", str(idempotency_key)):
-        raise ValueError("idempotency_key must have 1 to 128 of A-Z a-z 0-9 . _ : - (use a hash for other text)")
+    key = cast("object", idempotency_key)  # The drivers also accept a number or a UUID.
+    if key is None or not re.fullmatch("[A-Za-z0-9._:-]{1,128}", str(key)):
+        raise ValueError("idempotency_key needs 1 to 128 characters of A-Z a-z 0-9 . _ : - (hash any other text)")
     if expires_at is not None and expires_at.tzinfo is None:
         raise ValueError("expires_at needs a time zone")
     if expires_at is not None and not 0 <= expires_at.timestamp() <= _LATEST_EXPIRY_S:

@@ -324,9 +324,11 @@ def test_later_changes_to_the_data_do_not_change_an_intent() -> None:
     assert '{"kind":"x","jobs":[1]}' in one.psycopg()[1]
 
 
-@pytest.mark.parametrize("key", ["", "a@b.example", "a\n", "a" * 129], ids=len)
-def test_a_malformed_key_fails_before_the_insert(key: str) -> None:
-    with pytest.raises(ValueError, match="1 to 128 of A-Z"):
+@pytest.mark.parametrize(
+    "key", ["", "a@b.example", "a\n", "a" * 129, None], ids=["empty", "at", "newline", "long", "none"]
+)
+def test_a_malformed_key_fails_before_the_insert(key: str | None) -> None:
+    with pytest.raises(ValueError, match="1 to 128 characters"):
         new_intent(idempotency_key=key)
 
 
