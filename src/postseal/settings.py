@@ -203,9 +203,8 @@ def load_settings(
     values |= {name: value for name, value in (overrides or {}).items() if value is not None}
     for name in Settings.__struct_fields__:
         if values.get(name) == "":  # An unset shell variable must not select another database, folder or address.
-            raise StartupError(
-                f"setting {name} is empty: give it a value, or omit it and unset POSTSEAL_{name.upper()}"
-            )
+            advice = f"give it a value, or remove the empty option, line or variable POSTSEAL_{name.upper()}"
+            raise StartupError(f"setting {name} is empty: {advice}")
     values |= {name: _expand_home(name, values[name]) for name in PATHS & values.keys()}
     try:
         settings = msgspec.convert(values, Settings, strict=False)

@@ -486,7 +486,8 @@ def home_of(settings: Settings) -> Path:
     with suppress(OSError):  # The directory may never be used. Otherwise its first use explains the error.
         for path in (folder, *folder.parents):
             if path.is_symlink() and not exists(path):
-                raise StartupError(f"{path} links to a missing directory. Mount its disk, or create the directory.")
+                advice = "Mount its disk. Create the directory only for a new deployment or a restore."
+                raise StartupError(f"{path} links to {path.readlink()}, which is missing. {advice}")
     return folder.resolve()
 
 

@@ -688,7 +688,8 @@ AT_RISK = "A failover can lose acknowledged events, because commits do not wait 
 async def find_failover_risk(connection: Connection) -> str | None:
     """Why promoting a standby could lose commits, with the remedy. None if no replication connection shows a risk."""
     if (await connection.execute(FIND_CONFIRMING_BACKUP)).rowcount:
-        return f"{AT_RISK} The * in synchronous_standby_names matches pg_receivewal. Stop it, or list the standbys."
+        advice = "Replace the * with the standbys' names, or use archive_command instead of pg_receivewal."
+        return f"{AT_RISK} The * in synchronous_standby_names matches pg_receivewal. {advice}"
     is_asynchronous, is_local = await (await connection.execute(READ_REPLICATION)).fetchone() or (False, False)
     if is_asynchronous:
         return f"{AT_RISK} Set synchronous_standby_names, or Patroni's synchronous_mode."

@@ -423,7 +423,8 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
     if delivery.mode == "push" and delivery.destination_failing_since_ms is not None:
         return Why(Wait.DESTINATION_FAILING, f"The destination is failing ({last_code}); {retry}")
     if delivery.is_rate_limited:
-        advice = f"If it has recovered, use `postseal delivery send-now --all --destination {delivery.destination}`."
+        command = f"postseal delivery send-now TENANT {delivery.project} --all --destination {delivery.destination}"
+        advice = f"If it has recovered, run `{command}`."
         return Why(Wait.RECEIVER_BUSY, f"The receiver has refused requests, so deliveries are sent slowly. {advice}")
     return None
 
