@@ -22,6 +22,7 @@ from structlog.testing import capture_logs
 
 from made_home import put_made_home
 from postseal.database import embedded
+from postseal.database.access import open_access
 from postseal.database.embedded import (
     BUFFERS_VARIABLE,
     SETTINGS,
@@ -392,10 +393,9 @@ def test_a_link_to_an_unmounted_cluster_does_not_cost_its_password(folder: Path)
 def test_a_link_to_an_unmounted_disk_gets_no_new_database(tmp_path: Path, below: str):
     (tmp_path / "link").symlink_to(target := tmp_path.resolve() / "disk")
     settings = Settings(data_dir=str(tmp_path / "link" / below))
-    with pytest.raises(StartupError, match="Mount its disk"):
-        embedded.home_of(settings)
-    target.mkdir()
-    assert embedded.home_of(settings) == target / below
+    with pytest.raises(StartupError, match="Mount its disk"), open_access(settings, log=structlog.get_logger()):
+        pass
+    assert not target.exists()
 
 
 def test_the_servers_account_cannot_redirect_the_chown_of_its_password(folder: Path, monkeypatch: pytest.MonkeyPatch):

@@ -20,7 +20,7 @@ import structlog
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
-from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
+from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, refuse_dangling_link, start_or_join
 from postseal.database.exchange import Statement, exchange
 from postseal.database.migrate import (
     Migration,
@@ -176,6 +176,7 @@ def open_access(
         with Reaper(access, log).running(as_owner=as_owner):
             yield access
         return
+    refuse_dangling_link(settings)
     if not creates and not Home(home).has_database():
         raise StartupError(
             f"There is no database in {home}. Check --data-dir, or create the database with `postseal migrate`."

@@ -478,17 +478,18 @@ def _is_disk_full(message: str) -> bool:
 
 
 def home_of(settings: Settings) -> Path:
-    """Return the absolute data directory, which holds the embedded database and, by default, the secrets.
+    """Return the absolute data directory, which holds the embedded database and, by default, the secrets."""
+    return Path(settings.data_dir or default_home()).expanduser().resolve()
 
-    Raises StartupError if a link leads to a missing directory, because a new database there would hide the real one.
-    """
-    folder = (Path(settings.data_dir) if settings.data_dir else default_home()).expanduser()
-    with suppress(OSError):  # The directory may never be used. Otherwise its first use explains the error.
+
+def refuse_dangling_link(settings: Settings) -> None:
+    """Raise StartupError if the data directory is behind a dangling link. A new database would hide the real one."""
+    folder = Path(settings.data_dir or default_home()).expanduser()
+    with suppress(OSError):  # `start_or_join` explains why the directory is unusable
         for path in (folder, *folder.parents):
             if path.is_symlink() and not exists(path):
                 advice = "Mount its disk. Create the directory only for a new deployment or a restore."
                 raise StartupError(f"{path} links to {path.readlink()}, which is missing. {advice}")
-    return folder.resolve()
 
 
 def default_home() -> Path:
