@@ -2,7 +2,7 @@
 
 import asyncio
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from alerting import CLONE, ON_CALL, RETURN, SILENCE, WAIT, Watched
@@ -128,6 +128,23 @@ async def test_devices_get_a_bounded_time_to_return_after_an_outage(
     step = f"{FIVE_MINUTES_PASS}; {later}"
     assert await watched.evaluate(f"{silence}; {first}", *[step] * (steps - 1)) == []
     assert await watched.evaluate(step) == ["firing"]
+
+
+async def test_an_outage_between_two_tenants_of_a_round_is_noticed(watched: Watched, access: Access):
+    """Regression: after a machine was suspended during a round, every device was reported as silent."""
+    watched.watch("device_silent")
+    new_tenant(access, "other")
+    claim_tenant = alerts._claim_tenant
+
+    async def claim_after_outage(operator: Operator, after: str) -> str | None:
+        if after == "acme":
+            await asyncio.to_thread(watched.execute, OUTAGE)
+        return await claim_tenant(operator, after)
+
+    with patch.object(alerts, "_claim_tenant", claim_after_outage), patch.object(alerts, "HEAD_START_S", None):
+        await watched.evaluate("SELECT")
+    assert await watched.evaluate(SILENCE, FIVE_MINUTES_PASS) == []
+    assert await watched.evaluate(*[FIVE_MINUTES_PASS] * 3) == ["firing"]
 
 
 async def test_a_slow_round_of_evaluations_is_no_outage(watched: Watched, access: Access):

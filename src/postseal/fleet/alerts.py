@@ -288,7 +288,6 @@ class Evaluator:
 
     async def _start_evaluations(self) -> None:
         await self._operator.transact(Operator.execute, CREATE_FEEDS)
-        await self._operator.transact(Operator.execute, RECORD_OUTAGE)
         tenant = ""
         while True:
             async with self._turns:  # A process that is behind leaves the remaining tenants to other processes.
@@ -395,6 +394,7 @@ async def _observe_unclaimed(operator: Operator) -> None:
 
 async def _claim_tenant(operator: Operator, after: str) -> str | None:
     """Claim the next tenant that is due for an evaluation, if there is one."""
+    await operator.execute(RECORD_OUTAGE)  # The claim would hide an outage that began during this round.
     claimed = await operator.fetch(str, CLAIM_TENANT, after=after, every_s=EVALUATE_EVERY_S)
     return claimed[0] if claimed else None
 
