@@ -36,6 +36,12 @@ async def until_async(holds: Callable[[], bool], *, within_s: float = WAIT_LIMIT
             await asyncio.sleep(next(pauses_s))
 
 
+async def until_count(count: Callable[[], int], goal: int) -> None:
+    """Wait until `count` reaches the goal. Each increase restarts the time limit, so a slow machine may take longer."""
+    while (before := count()) < goal:
+        await until_async(lambda: count() > before)
+
+
 class LoopClock:
     """Moves the running loop's clock, so that timeouts expire at a chosen moment. uvloop's timers would ignore it."""
 

@@ -21,7 +21,7 @@ from postseal.database.embedded import Home, living_pid
 from postseal.errors import Reason, Receipt, Refused, Unavailable
 from postseal.service.compose import Service, running_service
 from postseal.settings import load_settings
-from until import until_async
+from until import until_async, until_count
 
 WAIT_SECONDS = 40
 RETRY_SECONDS = 0.02
@@ -67,8 +67,7 @@ class Load:
 
     async def more_acknowledged(self, count: int = 40) -> None:
         """Wait for `count` further acknowledgements."""
-        goal = self._count() + count
-        await until_async(lambda: self._count() >= goal)
+        await until_count(self._count, self._count() + count)
 
     async def all_unavailable(self) -> None:
         """Wait until every device has had another answer `unavailable`."""

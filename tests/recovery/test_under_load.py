@@ -18,7 +18,7 @@ from postseal.errors import Outcome, Receipt
 from postseal.recovery.backup import Manifest, back_up, restore
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from until import until_async
+from until import until_count
 
 SETTINGS = Settings(window=8192, sync_burst=10**9)
 LINES = 7
@@ -53,7 +53,7 @@ async def send(access: Access, histories: list[History], archive: Path, chance: 
 
     async def some_more() -> None:
         goal = batches + BEFORE_AND_AFTER
-        await until_async(lambda: batches >= goal)
+        await until_count(lambda: batches, goal)
 
     async with running_service(SETTINGS, access) as service, asyncio.TaskGroup() as tasks:
         for history in histories:

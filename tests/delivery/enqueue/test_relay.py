@@ -31,7 +31,7 @@ from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.service.worker import Delivery
 from postseal.wire import ed25519
 from turns import record_turns
-from until import until_async, waits_for_lock
+from until import until_async, until_count, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -661,7 +661,7 @@ async def test_concurrent_relays_enqueue_each_intent_once(
 
 
 async def until_enqueued(destination: Destination, count: int) -> None:
-    await until_async(lambda: destination.highest() >= count)
+    await until_count(destination.highest, count)
 
 
 @pytest.mark.usefixtures("public_key")

@@ -34,7 +34,7 @@ from postseal.delivery.schedule import RoundRobin
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.rules.flow import MIN_TAKEOVER_S
-from until import until_async
+from until import until_async, until_count
 
 pytestmark = pytest.mark.anyio
 
@@ -45,7 +45,7 @@ async def test_two_workers_send_each_delivery_once_within_their_limits(access: A
     sender = FakeSender(lambda _: asyncio.sleep(0.002, AttemptResult()))
     first, second = (make_worker(database, sender, seed=n, destination_concurrency=8) for n in range(2))
     async with first, second:
-        await until_async(lambda: len(sender.ended) >= 400)
+        await until_count(lambda: len(sender.ended), 400)
     assert stages(access) == {"delivered": 400}
     assert len(sender.begun) == first.totals.delivered + second.totals.delivered == 400
     assert sum(count for key, count in (first.outcomes + second.outcomes).items() if key[2] == "delivered") == 400
