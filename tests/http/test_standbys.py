@@ -21,6 +21,7 @@ from structlog.testing import capture_logs
 
 from own_server import OwnServer, own_server
 from postseal import names
+from postseal.cli import output
 from postseal.database import session, transaction
 from postseal.database.access import Access, Reaper, connect_at_startup
 from postseal.database.migrate import find_failover_risk
@@ -188,9 +189,10 @@ async def check_roles_behind_poolers(pair: Pair) -> None:
             partial(transaction.in_one_exchange, calls=[]),
         ):
             async with await connect(demoted, prepare=False) as connection:
-                with pytest.raises(transaction.NotBegun):
+                with pytest.raises(transaction.NotBegun) as refused:
                     await transact(connection)
                 assert connection.closed
+            assert str(output._explain_database_error(refused.value, "", {})).endswith("must lead to the primary")
         await Reaper(pair[0].access, structlog.get_logger())._watch(demoted, Mock(is_set=Mock(side_effect=[False])))
 
 

@@ -194,7 +194,7 @@ def _explain_database_error(error: BaseException | None, advice: str, remedies: 
         return None
     # Use only the primary message, because the details quote rows and parameters.
     problem = (diagnostic.message_primary or str(error)).partition("\n")[0].rstrip(".")
-    if type(error).__name__ == "NotConnected":
+    if type(error).__name__ in ("NotConnected", "NotPrimary"):
         return f"cannot reach the database: {problem}"
     is_lost = type(error).__name__ in ("OperationalError", "NotBegun") or diagnostic.severity_nonlocalized == "FATAL"
     if is_lost:

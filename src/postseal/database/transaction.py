@@ -173,13 +173,20 @@ class NotBegun(psycopg.OperationalError):
     """The connection became unusable before the transaction changed anything. Run it again on another connection."""
 
 
+class NotPrimary(NotBegun):
+    """The connection leads to a standby, through a pooler or because of `target_session_attrs`."""
+
+
 @asynccontextmanager
 async def first_round_trip(connection: Connection) -> AsyncGenerator[None]:
     """Wrap a transaction's first round trip, which must not write. Raises NotBegun if the primary is lost."""
     try:
         yield
     except psycopg.Error as error:
-        if _is_from_standby(error) or (isinstance(error, psycopg.OperationalError) and connection.closed):
+        if _is_from_standby(error):
+            await abort(connection)
+            raise NotPrimary("the server is a standby, but `database_url` must lead to the primary") from None
+        if isinstance(error, psycopg.OperationalError) and connection.closed:
             await abort(connection)
             raise NotBegun(str(error)) from None
         raise
