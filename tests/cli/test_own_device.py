@@ -481,7 +481,7 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
         database.execute("UPDATE device SET checksum = ?, url = 'http://127.0.0.1:1'", [NO_CHECKSUM])
     device("send", "heartbeat", HEARTBEAT)
     assert device("sync", "--retry-for", 0).why == (
-        "postseal: 127.0.0.1 cannot be reached: Connection refused; pending here: 1."
+        "postseal: 127.0.0.1:1 cannot be reached: Connection refused; pending here: 1."
         " Sync again. If this persists, check that the service is running,"
         " and look for a firewall or a gateway's rate limit.\n"
     )

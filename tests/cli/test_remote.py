@@ -185,7 +185,7 @@ def test_unusable_urls_are_refused(cli: Cli, tenant: str) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         for url, message in (
-            (f"http://127.0.0.1:{closed.getsockname()[1]}", "127.0.0.1 cannot be reached"),
+            (f"http://127.0.0.1:{closed.getsockname()[1]}", f":{closed.getsockname()[1]} cannot be reached"),
             ("http://service.invalid", "use https://"),
             ("https://user:secret@localhost", "is not valid"),
             ("", "is not valid"),

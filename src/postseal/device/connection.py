@@ -598,7 +598,7 @@ def _proxy_error(
     return failure(problem, advice=f"{RETRIES} {remedy}.", code="proxy_failed")
 
 
-def network_error(host: str | None, error: Exception, *, is_connected: bool, scheme: str = "") -> Unreachable:
+def network_error(host: str, error: Exception, *, is_connected: bool, scheme: str = "") -> Unreachable:
     """Describe a failed connection or request, with advice. Only a request that had a connection counts as lost."""
     cause, remedy = _describe(error), "check this machine's network"
     if getattr(error, "errno", None) == errno.EMFILE:

@@ -355,7 +355,7 @@ class HttpClient:
             if system.is_interruption(error):
                 raise
             target = urlsplit(url)
-            raise network_error(target.hostname, error, is_connected=False, scheme=target.scheme) from None
+            raise network_error(target.netloc, error, is_connected=False, scheme=target.scheme) from None
 
     def probe(self, url: str, path: str, credential: str | None, json: bytes | None = None) -> Response | None:
         """GET `path`, or POST `json`, with this credential instead of the session's. Return None for any status 401."""
@@ -534,7 +534,7 @@ class HttpClient:
                 raise responses.foreign_response(HTTPStatus.OK) from None
             if arriving_s >= SLOW_BODY_S and len(raw) <= self.max_response_bytes:
                 raise _slow_link_error(len(raw), arriving_s) from None
-            raise network_error(target.hostname, error, is_connected=opened is not None, scheme=target.scheme) from None
+            raise network_error(target.netloc, error, is_connected=opened is not None, scheme=target.scheme) from None
         self._record_wait(steps, received_s - requested_s, usual_s, is_long_poll=wait_s > 0)
         if is_success and len(body or b"") <= SMALL_REQUEST_BYTES and self._was_undisturbed(requested_s):
             self.session.on_latency(requested_s, received_s, wait_s)

@@ -237,10 +237,9 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
     if request.adds_key:
         operator.warnings.add(
-            "this invitation revokes no old keys or credentials. If it changes the projects, the old keys and"
-            " credentials expire after `rotation_overlap_hours`. To replace the hardware, first run"
-            " `postseal key revoke` and `postseal credential revoke`."
-            " Otherwise the old unit can take commands and block the new one"
+            "this invitation revokes no old keys or credentials. If you replace the hardware, first run"
+            " `postseal key revoke` and `postseal credential revoke`, so that the old hardware cannot take commands."
+            " If you change the device's projects, its old keys and credentials expire after `rotation_overlap_hours`"
         )
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 
