@@ -14,7 +14,7 @@ from fleet import as_owner
 from orders import Recipient, new_recipient
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
-from postseal.delivery import commands, pull
+from postseal.delivery import broadcast_queue, commands, pull
 from postseal.delivery.dead_letters import (
     COUNT,
     DISMISS_LISTED,
@@ -339,8 +339,9 @@ def test_keys_are_found_by_their_index_when_it_is_taller_than_the_primary_key(
     with as_owner(access) as owner:
         owner.execute(FILL.format(tenants=1, destinations=150, deliveries=1).encode())
         owner.execute(f"ALTER INDEX {KEY[0]} SET (fillfactor = 10); REINDEX INDEX {KEY[0]}".encode())
-    plan = planned(access, FIND_EXISTING, f"SET LOCAL random_page_cost = {random_page_cost}; {SET_BOUNDS_AND_PLANS}")
-    assert KEY[0] in [node.get("Index Name") for node in plan.nodes]
+    for statement in (FIND_EXISTING, broadcast_queue.FIND_ALREADY_SENT):
+        plan = planned(access, statement, f"SET LOCAL random_page_cost = {random_page_cost}; {SET_BOUNDS_AND_PLANS}")
+        assert KEY[0] in [node.get("Index Name") for node in plan.nodes]
 
 
 def test_tenants_with_intents_are_found_by_index(database: Access):

@@ -118,6 +118,42 @@ async def record_results(connection: Connection, tenant: str, targets: Sequence[
     await connection.execute(RECORD_RESULTS, parameters)
 
 
+FIND_ALREADY_SENT: LiteralString = """
+WITH wanted AS MATERIALIZED (
+    SELECT number, idempotency_key, data_hash FROM broadcasts
+    WHERE tenant = %(tenant)s AND number = ANY (ARRAY(SELECT DISTINCT unnest(%(numbers)s::bigint[])))
+)
+SELECT t.stream, t.number, (
+    SELECT sequence FROM deliveries d
+    WHERE d.tenant = %(tenant)s AND d.stream = t.stream AND d.content_hash = b.data_hash
+      AND d.idempotency_key BETWEEN b.idempotency_key AND b.idempotency_key
+    ORDER BY d.idempotency_key LIMIT 1
+)
+FROM unnest(%(streams)s::bigint[], %(numbers)s::bigint[]) AS t (stream, number) LEFT JOIN wanted b USING (number)
+"""
+
+
+async def _cancel(connection: Connection, tenant: str, targets: Sequence[Target]) -> list[int]:
+    """Remove targets of locked destinations from the queue, and return the stream of each cancelled one.
+
+    A device may already have the same command under the same idempotency key. As in signing, that delivery then
+    becomes the target's result, because it may have run. The caller must cancel it with the other signed commands.
+    """
+    if not targets:
+        return []
+    parameters = {
+        "tenant": tenant,
+        "streams": arrays.int8s([target.stream for target in targets]),
+        "numbers": arrays.int8s([target.number for target in targets]),
+    }
+    results = [
+        Target(stream, number, sequence) if sequence else Target(stream, number, code=State.CANCELLED)
+        async for stream, number, sequence in await execute_indexed(connection, FIND_ALREADY_SENT, parameters)
+    ]
+    await record_results(connection, tenant, results)
+    return [each.stream for each in results if each.code]
+
+
 LOCK_TARGETS: LiteralString = """
 SELECT d.stream
 FROM (
@@ -143,9 +179,8 @@ async def cancel_some(connection: Connection, tenant: str, number: int, after: i
         return 0, None
     # Read the targets again, because another transaction may have signed them while this one waited for the locks.
     waiting = await connection.execute(STILL_WAITING, values | {"streams": arrays.int8s(locked)})
-    targets = [Target(stream, number, code=State.CANCELLED) async for (stream,) in waiting]
-    await record_results(connection, tenant, targets)
-    return len(targets), max(locked)
+    cancelled = await _cancel(connection, tenant, [Target(stream, number) async for (stream,) in waiting])
+    return len(cancelled), max(locked)
 
 
 LOCK_DESTINATIONS: LiteralString = """
@@ -157,14 +192,13 @@ CROSS JOIN LATERAL (
 """
 
 
-async def cancel_for_destinations(connection: Connection, tenant: str, streams: Collection[int]) -> list[int]:
-    """Cancel up to MAX_TARGETS unsigned commands of destinations, and return the stream of each."""
+async def cancel_for_destinations(
+    connection: Connection, tenant: str, streams: Collection[int]
+) -> tuple[list[int], bool]:
+    """Cancel some unsigned commands of destinations. Returns the stream of each, and whether more may remain."""
     await execute_indexed(connection, LOCK_DESTINATIONS, {"tenant": tenant, "streams": arrays.int8s(sorted(streams))})
     waiting = await read_targets(connection, tenant, streams)
-    await record_results(
-        connection, tenant, [Target(each.stream, each.number, code=State.CANCELLED) for each in waiting]
-    )
-    return [each.stream for each in waiting]
+    return await _cancel(connection, tenant, waiting), len(waiting) == MAX_TARGETS
 
 
 # A cancellation has its own audit event, so cancelled commands are not counted.

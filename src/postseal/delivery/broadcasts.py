@@ -16,7 +16,7 @@ from msgspec import Meta
 from postseal.database import arrays
 from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import broadcast_queue, pending
-from postseal.delivery.commands import IF_LOST, ExpiresIn, KindName, ReplaceKey, check_kind
+from postseal.delivery.commands import NO_BROADCAST, ExpiresIn, KindName, ReplaceKey, check_kind
 from postseal.delivery.dead_letters import DISMISS_LISTED
 from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, check_data, operator_outbox, parse_data
 from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
@@ -65,8 +65,8 @@ class AcceptedBroadcast(Result):
 
 # A concurrent request with the same key waits here until the first request has committed.
 INSERT: LiteralString = """
-INSERT INTO broadcasts (tenant, project, broadcast, idempotency_key, content_hash, account, request)
-VALUES (%(tenant)s, %(project)s, %(broadcast)s, %(key)s, %(content_hash)s, %(account)s, %(request)s)
+INSERT INTO broadcasts (tenant, project, broadcast, idempotency_key, content_hash, data_hash, account, request)
+VALUES (%(tenant)s, %(project)s, %(broadcast)s, %(key)s, %(content_hash)s, %(data_hash)s, %(account)s, %(request)s)
 ON CONFLICT (tenant, project, idempotency_key) DO NOTHING
 RETURNING number
 """
@@ -135,6 +135,7 @@ async def accept(
         "broadcast": broadcast,
         "key": key,
         "content_hash": content_hash,
+        "data_hash": data_hash,
         "account": account,
         "request": msgspec.json.encode(msgspec.structs.replace(request, is_command=True, caller="", canonical=b"")),
         "names": arrays.texts(names),
@@ -230,7 +231,7 @@ ORDER BY r.stream LIMIT %(limit)s
 async def _find(connection: Connection, tenant: str, project: str, broadcast: str) -> tuple[Any, ...]:
     row = await (await connection.execute(FIND, [tenant, project, broadcast])).fetchone()
     if row is None:
-        raise Refused(Reason.NOT_FOUND, f"the project has no such broadcast. {IF_LOST}")
+        raise Refused(Reason.NOT_FOUND, NO_BROADCAST)
     return row
 
 

@@ -40,6 +40,7 @@ from postseal.wire.payload import MAX_VALUE_BYTES
 
 PATH: Final = "/v1/admin/projects/{project}/commands"
 IF_LOST: Final = "If it was lost in a failover or a restore, send it again with the same idempotency key."
+NO_BROADCAST: Final = f"the project has no such broadcast. {IF_LOST}"
 SEND_REASONS: Final = (
     Reason.PAYLOAD_INVALID,
     Reason.IDEMPOTENCY_CONFLICT,
@@ -336,6 +337,11 @@ class CommandsQuery(Request):
             raise ValueError("choose either a broadcast or an idempotency key")
 
 
+FIND_BROADCAST: LiteralString = """
+SELECT FROM broadcasts WHERE tenant = %(tenant)s AND project = %(project)s AND broadcast = %(broadcast)s
+"""
+
+
 class CommandList(Result):
     """Commands by device and sequence. A short or empty page can still have a `next`."""
 
@@ -354,6 +360,8 @@ class CommandList(Result):
 async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList:
     """List commands with their results, by device and oldest first."""
     connection, tenant, project = operator.connection, operator.tenant, query.project
+    if query.broadcast and not await operator.execute(FIND_BROADCAST, project=project, broadcast=query.broadcast):
+        raise AdminError(Reason.NOT_FOUND, NO_BROADCAST)  # An empty list would suggest that no command has failed.
     limit = listing.MAX_PAGE_ROWS if query.state else query.limit  # The state is known only after reading the result.
     filters = DeliveriesQuery(query.device, idempotency_key=query.idempotency_key, after=query.after, limit=limit)
     # A broadcast has only commands, even if a push destination has since taken a device's name.

@@ -207,6 +207,7 @@ async def enqueue_signed(operator: Operator, request: EnvelopeToEnqueue) -> Stor
 @operation(
     "GET",
     "/v1/admin/projects/{project}/destinations/{destination}/next-sequence",
+    errors=[Reason.SIGNING_UNAVAILABLE],
     atomic=False,
     sends=True,
     for_senders=True,

@@ -568,9 +568,9 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     """Cancel some deliveries and dead letters. If nothing is left, delete the destination and return True."""
     connection, tenant = operator.connection, operator.tenant
     row = await _find(operator, name, lock=True)
-    cancelled = len(await broadcast_queue.cancel_for_destinations(connection, tenant, [row.stream]))
+    unsigned, _ = await broadcast_queue.cancel_for_destinations(connection, tenant, [row.stream])
     step = await pending.cancel(connection, tenant, [Span(row.stream, row.highest)], batches=DELETE_BATCHES)
-    cancelled += step.changed
+    cancelled = len(unsigned) + step.changed
     # This locks dead letters after the health row, against the lock order. Only a redrive could deadlock with that,
     # and the destination's lock keeps redrives out.
     dismissed = await dead_letters.dismiss_some(

@@ -295,6 +295,8 @@ class Outbox:
 
     async def _lock_one(self, connection: Connection, tenant: str, project: str, destination: str) -> Locked:
         async with self._open_batch(connection, tenant, [(project, destination)], SIGNING_BUDGET_S) as batch:
+            if batch.signing_failure:
+                raise Refused(Reason.SIGNING_UNAVAILABLE, f"an earlier broadcast is waiting: {batch.signing_advice}")
             if batch.is_behind:
                 raise Unavailable(_BEHIND, is_excess=True)
             return batch.locked

@@ -441,9 +441,8 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
         connection: Connection, tenant: str, spans: list[Span], _code: str | None
     ) -> tuple[Step, list[Span]]:
         locked = [span.stream for span in spans[: broadcast_queue.MAX_DESTINATIONS]]
-        streams = await broadcast_queue.cancel_for_destinations(connection, tenant, locked)
-        is_full = len(streams) == broadcast_queue.MAX_TARGETS
-        return Step(len(streams), None, 0, streams), spans if is_full else spans[len(locked) :]
+        streams, has_more = await broadcast_queue.cancel_for_destinations(connection, tenant, locked)
+        return Step(len(streams), None, 0, streams), spans if has_more else spans[len(locked) :]
 
     # The commands of broadcasts come first, so that the second pass finds any that are signed meanwhile.
     steps: list[Step] = []

@@ -33,7 +33,7 @@ from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.enqueue import NotEnqueued, Outbox
 from postseal.delivery.failover import begin_timeline
 from postseal.delivery.relay import Relay
-from postseal.errors import Reason, Unavailable
+from postseal.errors import AdminError, Reason, Refused, Unavailable
 from postseal.registry.operation import Operator
 from postseal.registry.signing_keys import PemFolder, SigningFailed
 from postseal.service.status import read_outbound_backlog
@@ -303,6 +303,43 @@ async def test_cancelling_ends_unsigned_and_queued_commands_of_one_broadcast(
         assert Counter(key for (key,) in queued) == {"before": 6, "after": 3}
         audited = owner.execute("SELECT detail FROM audit_events WHERE action = 'broadcast.cancel'")
         assert sum(detail["devices"] for (detail,) in audited) == 5
+
+
+@pytest.mark.parametrize("is_by_filter", [False, True])
+async def test_cancelling_covers_commands_that_were_sent_ahead_with_the_same_key(
+    outbox: Outbox, devices: list[Destination], access: Access, *, is_by_filter: bool
+):
+    """Regression: canaries counted as cancelled, although one had run the command and another ran it later."""
+    data = decision()
+    for name, content in (("a", data), ("b", data), ("c", decision())):
+        await enqueued(outbox, delivery_request(name, idempotency_key="rollout", data=content))
+    devices[0].end(1, "delivered")
+    request = delivery_request("", idempotency_key="rollout", data=data)
+    rollout = await broadcasts.accept(outbox, TENANT, PROJECT, None, request, "owner-1")
+    if is_by_filter:
+        async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+            operator = Operator(admin, Settings(), "owner-1", TENANT)
+            assert (await pending.cancel_all(operator, pending.PendingDeliveries(destination="a"))).cancelled == 0
+    assert await cancel(access, outbox, rollout.broadcast) == (2, {"delivered": 1, "cancelled": 2})
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT stream FROM queue").fetchall() == [(devices[2].stream,)]
+
+
+@pytest.mark.usefixtures("devices")
+async def test_listing_the_broadcast_of_another_project_fails(outbox: Outbox, access: Access):
+    new_destination(access, project="zeus")
+    query = commands.CommandsQuery("zeus", broadcast=(await send(outbox, "first")).broadcast)
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        with pytest.raises(AdminError, match="no such broadcast"):
+            await commands.list_commands(Operator(admin, Settings(), "owner-1", TENANT), query)
+
+
+@pytest.mark.usefixtures("devices")
+async def test_a_sender_with_its_own_key_learns_why_a_broadcast_blocks_it(outbox: Outbox, tmp_path: Path):
+    await send(outbox, "first")
+    with pytest.raises(Refused, match="earlier broadcast") as refused:
+        await replace(outbox, keys=PemFolder(tmp_path / "missing")).next_sequence(TENANT, PROJECT, "a")
+    assert refused.value.reason is Reason.SIGNING_UNAVAILABLE
 
 
 async def test_only_a_late_intent_reaches_another_receiver_with_a_deleted_name(

@@ -742,7 +742,10 @@ CREATE TABLE broadcasts (
     -- A device gets its broadcasts in this order.
     number          bigint GENERATED ALWAYS AS IDENTITY,
     idempotency_key text COLLATE "C" NOT NULL,
+    -- Covers the data and the listed devices.
     content_hash    bytea NOT NULL,
+    -- Covers only the data, so it equals the `content_hash` of the broadcast's deliveries.
+    data_hash       bytea NOT NULL,
     account         text COLLATE "C" NOT NULL,
     -- The delivery request as JSON. It is erased once the broadcast has no rows in `broadcast_queue`.
     request         bytea,
@@ -755,9 +758,9 @@ CREATE TABLE broadcasts (
     FOREIGN KEY (tenant, project) REFERENCES projects
 );
 CREATE INDEX broadcasts_unfinished ON broadcasts (tenant, number) WHERE request IS NOT NULL;
-GRANT SELECT (tenant, project, broadcast, number, idempotency_key, devices, unknown, created_at)
+GRANT SELECT (tenant, project, broadcast, number, idempotency_key, data_hash, devices, unknown, created_at)
     ON broadcasts TO {prefix}_admin;
-GRANT SELECT, INSERT (tenant, project, broadcast, idempotency_key, content_hash, account, request),
+GRANT SELECT, INSERT (tenant, project, broadcast, idempotency_key, content_hash, data_hash, account, request),
     UPDATE (request, devices, unknown) ON broadcasts TO {prefix}_delivery;
 
 -- Each device of a broadcast has a row here until its command is signed or refused, and then in `broadcast_results`.
