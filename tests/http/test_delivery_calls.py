@@ -527,6 +527,34 @@ def test_a_repeated_admin_request_stores_one_delivery(publisher: Publisher, key:
     assert publisher.read(NEXT).document["nextSequence"] == 2
 
 
+@pytest.mark.parametrize(
+    ("collection", "noun", "document"),
+    [
+        ("deliveries", "delivery", {"destination": "orders"}),
+        ("commands", "command", {"device": "sensor", "kind": DATA["kind"]}),
+        ("broadcasts", "broadcast", {"allDevices": True, "kind": DATA["kind"]}),
+    ],
+)
+def test_the_admin_api_takes_the_idempotency_key_header(
+    publisher: Publisher, collection: str, noun: str, document: dict[str, Any]
+):
+    """Regression: the header was ignored, so each retry was sent under a new random key."""
+    publisher.also("sensor", mode="pull")
+    path, operator = f"/v1/admin/projects/apollo/{collection}", publisher.credential("operator")
+    *repeats, contradiction = (
+        publisher.post(path, document | {"data": DATA} | member, credential=operator, idempotency_key="k")
+        for member in ({}, {}, {"idempotencyKey": "k"}, {"idempotencyKey": "other"})
+    )
+    assert len({each.document[noun] for each in repeats}) == 1
+    assert contradiction.reason == "request_invalid"
+
+
+def test_a_signed_envelope_must_have_the_idempotency_key_of_the_header(publisher: Publisher):
+    body = envelope(publisher, key="signed")
+    for key, status in (("other", 400), ("signed", 201)):
+        assert publisher.post(DELIVERIES, body, content_type=ENVELOPE_MEDIA_TYPE, idempotency_key=key).status == status
+
+
 def test_senders_cannot_use_the_idempotency_keys_of_the_service(publisher: Publisher):
     answers = [publisher.send(key="postseal:a"), post(publisher, envelope(publisher, key="postseal:b"))]
     assert [answer.document.get("reason") for answer in answers] == ["payload_invalid"] * 2

@@ -349,18 +349,20 @@ class Outbox:
         *,
         attempt_limit: int | None = None,
         expires_at_ms: int | None = None,
+        idempotency_key: str | None = None,
         is_sender: bool = False,
     ) -> Enqueued:
         """Commit an envelope that the sender signed with an active or retiring key of the tenant. Raises Refused.
 
         The envelope must have the destination's next sequence. Repeating an envelope returns the original delivery.
+        If `idempotency_key` is given, the envelope must have this key.
         """
         if problem := _check_options(attempt_limit, expires_at_ms):
             raise Refused(Reason.REQUEST_INVALID, problem)
         self.gate.require_open()
         with self.charging_cpu(current_caller.get()):
             envelope = unwrap(body, self.max_payload_bytes)
-            name, ids, kind = _read_address(parse_payload(envelope.payload), tenant, project)
+            name, ids, kind = _read_address(parse_payload(envelope.payload), tenant, project, idempotency_key)
         await pause_if_busy(tenant)
 
         async def insert(connection: Connection) -> Enqueued | Refused:
@@ -386,7 +388,9 @@ class Outbox:
                 raise Refused(Reason.NOT_FOUND, _RETIRED)
             if ids.sequence != destination.highest + 1:
                 # Raising here would roll back a skip that locking made after a restore, so this number would be wrong.
-                return Refused(Reason.SEQUENCE_CONFLICT, f"the next sequence is {destination.highest + 1}")
+                return Refused(
+                    Reason.SEQUENCE_CONFLICT, f"sign again, because the next sequence is {destination.highest + 1}"
+                )
             if destination.pending >= destination.max_pending:
                 raise DestinationFull(destination.max_pending)
             if expires_at_ms is not None and expires_at_ms <= locked.now_ms:
@@ -665,8 +669,10 @@ def check_and_encode(request: DeliveryRequest) -> tuple[bytes, bytes]:
     return data, hashlib.sha256(data).digest()
 
 
-def _read_address(parsed: ParsedPayload, tenant: str, project: str) -> tuple[str, Identities, str | None]:
-    """Check that the route is the caller's. Returns the destination, the identifiers and the kind, still unverified."""
+def _read_address(
+    parsed: ParsedPayload, tenant: str, project: str, idempotency_key: str | None
+) -> tuple[str, Identities, str | None]:
+    """Compare the payload with the request. Returns the destination, the identifiers and the kind, still unverified."""
     route = parsed.route()
     if (route.tenant, route.project) != (tenant, project):
         raise Refused(Reason.ROUTE_MISMATCH, f"the route must have tenant {tenant} and project {project}")
@@ -676,11 +682,16 @@ def _read_address(parsed: ParsedPayload, tenant: str, project: str) -> tuple[str
     audience = members["route"].get("audience")
     if not isinstance(audience, str) or not ID.fullmatch(audience):
         raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "route.audience must be the name of a destination")
+    ids = parsed.identities()
+    if idempotency_key not in (None, ids.idempotency_key):
+        raise Refused(
+            Reason.REQUEST_INVALID, "Idempotency-Key differs from the payload's idempotencyKey: use one value"
+        )
     match members:
         case {"data": {"kind": str(kind)}}:
-            return audience, parsed.identities(), kind
+            return audience, ids, kind
         case _:
-            return audience, parsed.identities(), None
+            return audience, ids, None
 
 
 async def _verify_signature(connection: Connection, tenant: str, envelope: Envelope, *, is_repeat: bool) -> None:

@@ -12,7 +12,7 @@ from uuid import UUID
 from weakref import WeakValueDictionary
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from postseal import tracing
 from postseal.correlation import new_correlation_id
@@ -35,6 +35,7 @@ from postseal.http.routing import (
     ApiRequest,
     Body,
     Content,
+    EnqueueHeaders,
     Nothing,
     RawEnvelope,
     Route,
@@ -119,12 +120,6 @@ class NewDeliveries(Struct, frozen=True, forbid_unknown_fields=True):
     """A batch of deliveries to any destinations of the project."""
 
     deliveries: Annotated[list[KeyedDelivery], Meta(min_length=1, max_length=MAX_ENQUEUED)]
-
-
-class EnqueueHeaders(Struct, frozen=True):
-    """A single JSON delivery, a command and a broadcast require an idempotency key."""
-
-    idempotency_key: IdempotencyKey | UnsetType = field(default=UNSET, name="Idempotency-Key")
 
 
 class EnvelopeOptions(Struct, frozen=True, rename="camel"):
@@ -235,6 +230,7 @@ class SenderEndpoints:
                 caller.account,
                 attempt_limit=limit,
                 expires_at_ms=expiry,
+                idempotency_key=read_headers(request.headers, EnqueueHeaders).idempotency_key or None,
                 is_sender=True,
             )
         elif request.query != EnvelopeOptions():

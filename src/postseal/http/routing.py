@@ -18,6 +18,7 @@ from msgspec.inspect import IntType, ListType
 from starlette.datastructures import Headers, QueryParams
 
 from postseal.database.pool import Database
+from postseal.delivery.deliveries import IdempotencyKey
 from postseal.errors import INVALID_JSON, Reason, Refused
 from postseal.http.request import Request
 from postseal.http.responses import NO_STORE, Response, from_content
@@ -79,6 +80,12 @@ AUTHENTICATE_EVERY_S = 1.0
 
 class Nothing(Struct, frozen=True):
     """An empty query or body."""
+
+
+class EnqueueHeaders(Struct, frozen=True):
+    """A single JSON delivery, a command and a broadcast require an idempotency key."""
+
+    idempotency_key: IdempotencyKey | UnsetType = msgspec.field(default=UNSET, name="Idempotency-Key")
 
 
 class SignatureHeaders(Struct, frozen=True):
@@ -472,6 +479,11 @@ def _route(
     async def run(request: ApiRequest[Any, Any]) -> Response:
         caller = request.caller
         values = msgspec.structs.asdict(request.query) | msgspec.structs.asdict(request.body) | request.path
+        takes_key = operation.method == "POST" and "idempotency_key" in values
+        if takes_key and (key := read_headers(request.headers, EnqueueHeaders).idempotency_key):
+            if values["idempotency_key"] not in (None, key):
+                raise Refused(Reason.REQUEST_INVALID, "Idempotency-Key differs from idempotencyKey: send only one")
+            values["idempotency_key"] = key
         try:
             arguments = operation.request_type(**values)
         except ValueError as error:
