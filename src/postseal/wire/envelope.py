@@ -119,7 +119,7 @@ def _unwrap_any(body: bytes, max_payload_bytes: int) -> Envelope:
     # A repeated member or an escape makes the body longer.
     expected_length = _FRAME_BYTES + len(outer.payload) + len(signature.keyid) + len(signature.sig)
     if len(body) != expected_length and len(body.translate(None, _JSON_WHITESPACE)) != expected_length:
-        raise _malformed("a member is repeated or spelled with an escape")
+        raise _malformed(r"a member is repeated or has an escape: send each member once, and write \/ as /")
     return _envelope(payload, signature.keyid, sig, pae(PAYLOAD_TYPE, payload))
 
 
