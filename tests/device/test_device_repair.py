@@ -1,5 +1,6 @@
 """A damaged database is repaired, and loses only the events that cannot be read."""
 
+import errno
 import logging
 import os
 import shutil
@@ -8,6 +9,7 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from plane import Opened, Plane, beat, pending, rebuild, run_program, send
@@ -433,6 +435,31 @@ def test_failures_to_open_the_wal_index_lose_nothing(home: Path, opened: Opened,
     send_and_die(home, 10)
     run_program(home, "Device.inspect(home)", env=with_failing_calls("open64", "device.db-shm", count=count))
     assert pending(opened(home)) == list(range(1, 11))
+
+
+@pytest.mark.parametrize(
+    ("step", "error"),
+    [
+        ("repair.make_private_folder", OSError(errno.ENOSPC, "full")),
+        ("repair.make_private_folder", KeyboardInterrupt()),
+        ("store.Store._write_lock", DeviceError("locked", "Wait.")),
+        ("store.contradicts", KeyboardInterrupt()),
+    ],
+)
+def test_a_repair_that_cannot_start_keeps_a_damaged_wal(home: Path, opened: Opened, step: str, error: BaseException):
+    """Regression: closing the connection deleted the WAL, with all events after the damage."""
+    send_and_die(home)
+    scribble(home / "device.db-wal", 25)
+    with patch(f"postseal.device.{step}", side_effect=error), pytest.raises((DeviceError, KeyboardInterrupt)):
+        opened(home).send("heartbeat", beat(61))
+    assert pending(opened(home)) == list(range(1, 61))
+
+
+def test_a_damaged_wal_is_noticed_while_its_index_cannot_be_opened(home: Path, opened: Opened):
+    send_and_die(home)
+    scribble(home / "device.db-wal", 25)
+    run_program(home, "Device.inspect(home)", env=with_failing_calls("open64", "device.db-shm", count=2))
+    assert pending(opened(home)) == list(range(1, 61))
 
 
 def test_a_database_that_cannot_take_the_wal_is_reported(home: Path, opened: Opened):

@@ -1,5 +1,6 @@
 """A device whose own events fill its disk goes on. Every change needs room in the WAL, also a deletion."""
 
+import os
 import shutil
 import threading
 import time
@@ -279,6 +280,35 @@ def test_readable_events_leave_a_damaged_outbox_that_has_no_room_for_a_repair(
                 (disk / "others").unlink()
                 assert device.sync().pending == 0
     assert plane.cursor("sensor") == (count, count)
+
+
+@pytest.mark.parametrize("lacks", ["space", "inodes"])
+def test_a_few_events_leave_a_damaged_outbox_if_no_empty_database_fits(
+    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, lacks: str
+):
+    """Regression: the repair began because the events would fit, and then stranded them."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    with mounted(tmp_path / "disk", 4, inodes=100) as disk, patch("postseal.device.repair.READ_RETRY_S", 0.0):
+        enrol(plane, home := disk / "home")
+        with Device(home) as device:
+            device.send_all([SMALL] * 40)
+            device.sync()
+            device.send_all([SMALL] * 3)
+        content = (file := home / "device.db").read_bytes()
+        page = content.index(b'"sequence":20}') // 4_096 * 4_096
+        file.write_bytes(content[:page] + bytes(4_096) + content[page + 4_096 :])
+        with Device(home) as device:
+            if lacks == "space":
+                (disk / "others").write_bytes(bytes(shutil.disk_usage(disk).free - 80_000))
+            else:
+                for number in range(os.statvfs(disk).f_favail - 2):
+                    (disk / str(number)).touch()
+            with pytest.raises(OutboxFull, match="MiB" if lacks == "space" else "df -i"):
+                device._store.require_intact()
+            with suppress(OutboxFull):
+                device.sync()
+    assert plane.cursor("sensor") == (43, 43)
 
 
 @pytest.mark.parametrize("earlier", [0, 400])

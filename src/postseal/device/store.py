@@ -56,6 +56,7 @@ from postseal.device.database import (
 )
 from postseal.device.home import (
     DISK_ADVICE,
+    INODE_ADVICE,
     Conditions,
     FileLock,
     Owner,
@@ -66,7 +67,7 @@ from postseal.device.home import (
     translate_disk_errors,
 )
 from postseal.device.logs import defer_records, log
-from postseal.device.space import COPY_RATIO, PROBE_BYTES, RESERVE_BYTES, DiskSpace, advise_on_copy
+from postseal.device.space import COPY_RATIO, PROBE_BYTES, REPAIR_INODES, RESERVE_BYTES, DiskSpace, advise_on_copy
 from postseal.device.system import NO_SPACE
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import exists, open_private, rewrite_in_place
@@ -119,6 +120,7 @@ class Store:
         self._writers = defaultdict[bool, list["queue.SimpleQueue[None]"]](list)  # The queues of `_write_lock`.
         self._writes = Counter[bool]()  # How often a thread of each queue got the file lock.
         self._has_secured_wal = False  # Reset for each connection, because SQLite hides a failed fsync on close.
+        self._must_keep_wal = False  # SQLite may be ignoring damaged commits, which a repair can save.
         self.is_stopping = False  # A shutdown waits for the threads that use the store.
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
@@ -617,6 +619,7 @@ class Store:
         if self.inode is None or file_size(self._file) < repair.PAGE:
             raise Damaged
         _connected_stores.add(self)
+        self._must_keep_wal = True  # Until the checks below have passed.
         with ExitStack() as stack:
             # A connection that fails to open the WAL index can delete the WAL when it closes, without a checkpoint.
             # A read-only connection never deletes it, so it opens the index first.
@@ -637,6 +640,7 @@ class Store:
         if snapshot is not None and contradicts(self._connection, snapshot):
             raise Damaged
         self._wal_inode, self._wal_index_inode = file_inode(self._wal), file_inode(self._wal_index)
+        self._must_keep_wal = False
         return self._connection
 
     def _connect_without_wal_index(self, *, is_immutable: bool) -> sqlite3.Connection:
@@ -644,7 +648,9 @@ class Store:
         lacks_wal = file_inode(self._wal) is None and system.refuses_new_files(self._folder)
         if lacks_wal and not is_immutable:
             raise disk_full(self._file)
+        snapshot = None
         if self._is_writable() and not lacks_wal:
+            snapshot = repair.read_snapshot(self._file) if file_size(self._wal) else None
             connection = connect(self._file)
         elif not file_size(self._wal):
             return connect(self._file, mode="rw&immutable=1")  # This mode would ignore a WAL.
@@ -653,13 +659,18 @@ class Store:
         else:
             raise database_error(self._file, sqlite3.SQLITE_CANTOPEN)
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # Keeps the WAL index in memory.
+        with suppress(sqlite3.DatabaseError):  # The caller's transaction reports the error.
+            if snapshot is not None and contradicts(connection, snapshot):
+                self._connection = connection  # Closing it would delete the WAL before the repair.
+                raise Damaged
         return connection
 
     def _disconnect(self) -> None:
         if self._connection is not None and self._pid == os.getpid():
             connection, self._connection = self._connection, None
             with closing(connection), suppress(sqlite3.DatabaseError, UnicodeDecodeError, DeviceError):
-                if file_size(self._lock_file) == WAL_FAILED:
+                keeps_wal = self._must_keep_wal and file_size(self._wal) and file_inode(self._file) == self.inode
+                if keeps_wal or file_size(self._lock_file) == WAL_FAILED:
                     # The last connection checkpoints and deletes the WAL when it closes, unless it is read-only.
                     with closing(connect(self._file, mode="ro")) as last:
                         last.execute("PRAGMA user_version").fetchall()
@@ -685,6 +696,7 @@ class Store:
                 self._thread.is_inside = True
                 yield
             except Damaged as damaged:
+                self._must_keep_wal = True  # The repair may fail before it has moved the files.
                 if system.is_read_only(self._folder):
                     problem = f"{self._file} is damaged, and cannot be repaired on a read-only disk"
                     advice = "Pending events may wait until the home is writable, on this or another disk."
@@ -705,7 +717,7 @@ class Store:
             raise HomeUnusable(f"{self._file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
         self._was_intact = False
         if self._should_postpone_repair():
-            self._damaged_inode = self.inode
+            self._damaged_inode, self._must_keep_wal = self.inode, False
             raise NoRoomForRepair(*self._explain_no_room())
         self._damaged_inode = None
         self._release_files()
@@ -726,9 +738,7 @@ class Store:
         Damage to the WAL cannot wait, because closing the connection would delete the WAL.
         """
         copy_bytes = file_size(self._file) + file_size(self._wal)
-        room_bytes = (
-            self.space.spare_bytes(0, copy_bytes) + self.space.measure_damaged() + file_size(self.space.reserve)
-        )
+        room_bytes = self.space.measure_room_for_repair(copy_bytes)
         if room_bytes >= copy_bytes * COPY_RATIO or self.inode is None or self._has_lost_wal_index():
             return False
         return check_files(self._file, lambda database: has_unsent_beyond(database, room_bytes))
@@ -736,7 +746,9 @@ class Store:
     def _explain_no_room(self) -> tuple[str, str]:
         moved = self._folder / "damaged"
         size_bytes = sum(file_size(moved / path.name) or file_size(path) for path in (self._file, self._wal))
-        return f"{self._file} is damaged, and the disk is too full to repair it", advise_on_copy(size_bytes)
+        lacks_inodes = system.lacks_inodes(self._folder, REPAIR_INODES)
+        advice = INODE_ADVICE if lacks_inodes else advise_on_copy(size_bytes)
+        return f"{self._file} is damaged, and the disk is too full to repair it", advice
 
     @contextmanager
     def _translate_repair_errors(self) -> Generator[None]:

@@ -530,10 +530,10 @@ def refuses_new_files(folder: Path) -> bool:
     return lacks_inodes(folder)
 
 
-def lacks_inodes(folder: Path) -> bool:
-    """Whether a folder's disk is writable, but is known to have no inode for a new file."""
+def lacks_inodes(folder: Path, count: int = 1) -> bool:
+    """Whether a folder's disk is writable, but is known to have too few inodes for `count` new files."""
     if sys.platform != "win32":
         with suppress(OSError):
             disk = os.statvfs(folder)
-            return disk.f_files > 0 and disk.f_favail == 0 and not is_read_only(folder)
+            return disk.f_files > 0 and disk.f_favail < count and not is_read_only(folder)
     return False
