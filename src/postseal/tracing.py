@@ -78,7 +78,7 @@ def _provider_from_environment(service_name: str) -> "TracerProvider | None":
 
 def _create_session() -> "Session | None":
     """Return a session that verifies certificates like our other clients. None lets the exporter create its own."""
-    from requests import Session, adapters
+    from requests import Response, Session, adapters
     from urllib3.util import create_urllib3_context
 
     if any(re.fullmatch("OTEL_.*_CREDENTIAL_PROVIDER", name) for name in os.environ):
@@ -91,7 +91,18 @@ def _create_session() -> "Session | None":
             host, pool = super().build_connection_pool_key_attributes(*arguments, **options)
             return host, pool | {"ssl_context": context}
 
-    (session := Session()).mount("https://", Adapter())
+    class CollectorSession(Session):
+        has_warned = False
+
+        def request(self, *arguments: Any, **options: Any) -> Response:
+            # Without the argument, REQUESTS_CA_BUNDLE would override OTEL_EXPORTER_OTLP_CERTIFICATE.
+            response = super().request(*arguments, **{"verify": self.verify} | options)
+            if response.is_redirect and not self.has_warned:  # The exporter takes a redirect for a success.
+                self.has_warned = True
+                _warn("the collector redirects. Set OTEL_EXPORTER_OTLP_ENDPOINT to its final URL.")
+            return response
+
+    (session := CollectorSession()).mount("https://", Adapter())
     return session
 
 

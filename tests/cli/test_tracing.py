@@ -209,6 +209,16 @@ def test_the_collectors_secrets_are_not_logged(monkeypatch: pytest.MonkeyPatch, 
     assert "hidden" not in caplog.text
 
 
+def test_a_collectors_redirect_is_logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
+    redirect = requests.Response()
+    redirect.status_code, redirect.headers["Location"] = 302, "/login"
+    monkeypatch.setattr(requests.Session, "send", lambda *_, **__: redirect)
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
+    with tracing.enabled(), tracing.span("sync"):
+        pass
+    until(lambda: "the collector redirects" in caplog.text)
+
+
 def test_a_silent_collector_blocks_neither_spans_nor_the_exit():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         environment = os.environ | {

@@ -56,8 +56,7 @@ async def traces(port: int) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"https://127.0.0.1:{port}")
             patch.setenv("OTEL_EXPORTER_OTLP_CERTIFICATE", os.environ["SSL_CERT_FILE"])
-            for overriding in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
-                patch.delenv(overriding, raising=False)
+            patch.setenv("REQUESTS_CA_BUNDLE", os.devnull)  # It must not override the collector's certificate.
             patch.setattr("opentelemetry.exporter.otlp.common.http._MAX_RETRIES", 1)
             patch.setattr("urllib3.util.ssl_.sys", SimpleNamespace(version_info=(3, 13)))
             patch.setattr(tracing, "FLUSH_S", None)
