@@ -5,6 +5,7 @@ keep plain counts, which `service.status` copies here. Several processes share t
 """
 
 import os
+import time
 from collections.abc import Iterable
 from enum import StrEnum
 from functools import partial
@@ -26,6 +27,7 @@ from prometheus_client import (
 from postseal.errors import Outcome, Reason, Unavailable
 from postseal.private_files import exists
 
+_STARTED_S = time.time()
 FOLDER_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 
 ENTRIES = (0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512)
@@ -137,7 +139,10 @@ class Metrics:
 
     def _define_backlog(self) -> None:
         gauge = partial(self._gauge, mode="livemostrecent")
-        self.backlog_read_at = gauge("backlog_read_timestamp_seconds", "Unix time of the last backlog query")
+        # In the mode of the others, this gauge would be absent until a query succeeds, and its alert could not fire.
+        self.backlog_read_at = gauge(
+            "backlog_read_timestamp_seconds", "Unix time of the last backlog query", mode="livemax"
+        )
         # The keys are the columns of the backlog queries in `service.status`.
         self.backlog = {
             "pending": gauge("pending_deliveries", "Unsettled push and pull deliveries"),
@@ -179,7 +184,7 @@ class Metrics:
         self.resident_bytes = gauge("process_resident_bytes", "Resident memory of all processes")
         self.open_files = gauge("process_open_files", "Most file descriptors open in one process", mode="livemax")
         self.max_files = gauge("process_max_files", "File descriptor limit per process", mode="livemin")
-        self.start_time = gauge("process_start_time_seconds", "Unix time of the latest process start", mode="livemax")
+        _record_start(self.registry)
         gauge("build_info", "Always 1", "version", mode="livemax").labels(version("postseal")).set(1)
 
     def _counter(self, name: str, meaning: str, *labels: str) -> Counter:
@@ -196,14 +201,21 @@ def _series(metric: M, label_values: Iterable[K]) -> dict[K, M]:
     return {value: metric.labels(value) for value in label_values}
 
 
+def _record_start(registry: CollectorRegistry | None) -> None:
+    """The value outlives the process, so that a child that fails at every start triggers PostsealRestarting."""
+    name, meaning = "postseal_process_start_time_seconds", "Unix time of the latest process start"
+    Gauge(name, meaning, registry=registry, multiprocess_mode="max").set(_STARTED_S)
+
+
 def share_as(number: int) -> None:
     """Store metrics created from now on in the shared directory, under the process's `number`.
 
     Files named by process id, the default, would accumulate. A replacement process reuses its predecessor's `number`.
     """
     values.ValueClass = values.MultiProcessValue(lambda: number)  # pyright: ignore[reportUnknownMemberType] - untyped there
+    _record_start(None)
 
 
 def mark_dead(number: int, folder: str) -> None:
-    """Drop the gauges of a process that exited. Its counters remain."""
+    """Drop the gauges of a process that exited. Its counters and its start time remain."""
     multiprocess.mark_process_dead(number, folder)  # pyright: ignore[reportUnknownMemberType] - untyped there

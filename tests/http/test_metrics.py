@@ -164,7 +164,9 @@ def test_retried_groups_and_failures_are_counted_separately(fresh: Site) -> None
     with as_owner(fresh.access) as owner:
         owner.execute("ALTER TABLE payloads ADD CHECK (sequence <> 2)")
     before = scrape(fresh.port)
-    assert fresh.ask(post_batch(device.token.reveal(), heartbeats(device, range(1, 4)))).status == 200
+    with capture_logs() as events:
+        assert fresh.ask(post_batch(device.token.reveal(), heartbeats(device, range(1, 4)))).status == 200
+    assert [event["log_level"] for event in events if event["event"] == "refused"] == ["warning"]
     after = scrape(fresh.port)
     assert changes(before, after, "postseal_commits_total") == {
         "{result=rerun}": 1,
@@ -210,7 +212,7 @@ def test_a_callers_excess_is_not_counted_as_a_fault(
     assert changes(before, after, "postseal_refusals_total") == {"{reason=unavailable}": 1}
     assert changes(before, after, "postseal_unavailable_total") == {"{cause=excess}": 1}
     [line] = [event for event in events if event["event"] == "refused"]
-    assert line["cause"] == "excess"
+    assert (line["cause"], line["log_level"]) == ("excess", "info")
     assert why in line["why"]
 
 
@@ -421,6 +423,18 @@ def test_exited_process_keeps_counters_but_not_gauges(tmp_path: Path, monkeypatc
     successor.processes.set(1)
     successor.envelopes[Outcome.GAP].inc()
     assert shown() == (2, 8)
+    values.close_all_multiprocess_files()
+
+
+def test_alerts_see_children_that_never_got_to_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path))
+    monkeypatch.setattr(values, "ValueClass", values.ValueClass)
+    share_as(1)
+    read = Metrics().exposed().get_sample_value
+    monkeypatch.setattr("postseal.metrics._STARTED_S", 1e10)
+    share_as(2)
+    mark_dead(2, str(tmp_path))
+    assert (read("postseal_process_start_time_seconds"), read("postseal_backlog_read_timestamp_seconds")) == (1e10, 0)
     values.close_all_multiprocess_files()
 
 

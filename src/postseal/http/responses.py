@@ -249,7 +249,8 @@ class Refusals:
                 credential_id = str(parse_credential(credential or "").credential_id)
             except ValueError:
                 credential_id = None
-            _log.info(
+            log = _log.info if fault is None else _log.warning
+            log(
                 "refused",
                 reason=reason.value,
                 correlation_id=correlation.text(refusal.correlation_id),
@@ -265,4 +266,5 @@ class Refusals:
         suppressed = self._in_this_second.pop((reason, fault)) - LOG_LINES_PER_S
         if suppressed > 0:
             fields = {} if fault is None else {"cause": "fault", "why": fault or "various faults"}
-            _log.info("refusal log lines suppressed", reason=reason.value, refusals=suppressed, **fields)
+            log = _log.info if fault is None else _log.warning
+            log("refusal log lines suppressed", reason=reason.value, refusals=suppressed, **fields)

@@ -332,7 +332,6 @@ class Sampler:
         metrics.resident_bytes.set(known.get("process_resident_memory_bytes", 0))
         metrics.open_files.set(known.get("process_open_fds", 0))
         metrics.max_files.set(known.get("process_max_fds", 0))
-        metrics.start_time.set(known.get("process_start_time_seconds", 0))
 
     def _advance(self, counter: Counter, total: float) -> None:
         """Add the growth of `total` since the last sample to `counter`."""
