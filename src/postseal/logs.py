@@ -10,10 +10,9 @@ import select
 import sys
 import time
 import traceback
-from collections.abc import Generator, Hashable
-from contextlib import contextmanager
-from functools import partial
-from typing import TextIO
+from collections.abc import Callable, Generator, Hashable
+from contextlib import contextmanager, suppress
+from functools import cache, partial
 
 import structlog
 from structlog.typing import EventDict
@@ -31,6 +30,7 @@ TRACED_FRAMES = 5
 LOG_EVERY_S = 10.0
 """The same error is logged at most this often, because in an outage every request fails with it."""
 WRITE_WAIT_S = 0.1
+STDERR = 2
 _NUMBERS = re.compile(r"[0-9a-f]*:[0-9a-f:]*|[0-9.]+")  # Matches numbers and IP addresses.
 _DISCARDED = ("discarding closed connection", "couldn't stop task")
 """The pool's warnings about connections that we closed or abandoned. Failures are logged as `database_failed`."""
@@ -72,28 +72,64 @@ def _name_library_event(_logger: object, _method: str, fields: EventDict) -> Eve
     return {**fields, "event": event, "logger": logger, "message": fields["event"]}
 
 
-class _DroppingHandler(logging.StreamHandler[TextIO]):
-    """Drops lines while the reader of a pipe or socket is stalled. A blocked write would stop the event loop."""
+class _DroppingHandler(logging.Handler):
+    """Drops and counts the lines that a stalled reader or a full disk refuses. A blocked write would stop the loop."""
 
-    _dropped = 0
+    def __init__(self) -> None:
+        super().__init__()
+        self._descriptor = _reopen_terminal() if os.isatty(STDERR) else STDERR
+        self._mask: Callable[[str], str] = getattr(sys.stderr, "mask", str)  # See `cli.SecretFilter`.
+        self._unwritten = b""  # The end of a line that did not fit. It precedes the next line.
+        self._dropped = 0
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write the record if the stream has room, and report the lines that were dropped before it."""
-        if not self._has_room():
+        """Write the record if stderr has room, and report the lines that were dropped before it."""
+        try:
+            line = f"{self._mask(self.format(record))}\n".encode(errors="backslashreplace")
+        except Exception:  # noqa: BLE001 - logging must not fail its caller
+            self.handleError(record)
+            return
+        self._unwritten = self._write(self._unwritten)
+        if self._unwritten or (rest := self._write(line)) == line:
             self._dropped += 1
             return
-        super().emit(record)
+        self._unwritten = rest
         if dropped := self._dropped:
             self._dropped = 0
             structlog.get_logger("postseal").error("log_lines_dropped", lines=dropped)
             if self._dropped:  # The report itself was dropped, so keep the count.
                 self._dropped = dropped
 
-    def _has_room(self) -> bool:
-        try:
-            return bool(select.select([], [self.stream], [], 0 if self._dropped else WRITE_WAIT_S)[1])
-        except (OSError, TypeError, ValueError):  # The stream has no descriptor that `select` supports.
-            return True
+    def _write(self, data: bytes) -> bytes:
+        """Write as much as fits, and return the rest."""
+        wait_s = 0 if self._dropped else WRITE_WAIT_S
+        give_up_s = time.monotonic() + wait_s
+        with suppress(OSError):
+            while data and select.select([], [self._descriptor], [], wait_s)[1]:
+                with suppress(BlockingIOError):  # Another process is writing to the terminal.
+                    data = data[os.write(self._descriptor, data) :]
+                if (wait_s := give_up_s - time.monotonic()) <= 0:
+                    break
+        return data
+
+
+@cache
+def _reopen_terminal() -> int:
+    """Return a descriptor that never blocks, because `select` reports room on a terminal even if no line fits.
+
+    Setting O_NONBLOCK on stderr itself would also affect the shell.
+    """
+    try:
+        return os.open(os.ttyname(STDERR), os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
+    except OSError:  # The terminal may belong to another user.
+        return STDERR
+
+
+def _create_handler() -> logging.Handler:
+    with suppress(OSError, AttributeError):  # An application may replace `sys.stderr` with any other stream.
+        if sys.platform != "win32" and sys.stderr.fileno() == STDERR:
+            return _DroppingHandler()
+    return logging.StreamHandler()
 
 
 def configure(level: str) -> None:
@@ -112,7 +148,7 @@ def configure(level: str) -> None:
         renderers += [structlog.dev.ConsoleRenderer(repr_native_str=True, exception_formatter=plain)]
     else:
         renderers += [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
-    handler = _DroppingHandler(sys.stderr)
+    handler = _create_handler()
     foreign = (*_PRE_CHAIN, _name_library_event)
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=foreign, processors=renderers))
     # psycopg's logger sets its own level, so the handler must filter too.

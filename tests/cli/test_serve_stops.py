@@ -203,6 +203,24 @@ def test_signal_during_startup_stops_all_children(access: Access) -> None:
         assert len(out.rest()) <= 1
 
 
+@pytest.mark.parametrize("fault", ["full stdout", "stalled stdout", "foreign metrics folder"])
+def test_the_service_starts_despite_what_it_inherits(access: Access, fault: str) -> None:
+    prepare = {
+        "full stdout": "os.dup2(os.open('/dev/full', os.O_WRONLY), 1)",
+        "stalled stdout": "os.dup2(os.pipe()[1], 1); os.write(1, bytes(fcntl.fcntl(1, fcntl.F_GETPIPE_SZ)))",
+        "foreign metrics folder": "os.environ['PROMETHEUS_MULTIPROC_DIR'] = '/missing'",
+    }[fault]
+    program, port = f"import fcntl, os; {prepare}; from postseal.cli import main; main()", free_port()
+    words = [sys.executable, "-c", program, "serve", "--port", str(port)]
+    with subprocess.Popen(words, env=os.environ | on(access)) as service, ExitStack() as stack:
+        stack.callback(service.kill)
+        until(lambda: is_open(port))
+        with closing(post(enrol(access), port)) as client, client.getresponse() as response:
+            assert response.status == 201
+        service.terminate()
+        assert service.wait(DEADLINE_S) == 0
+
+
 def test_child_startup_error_is_reported_in_one_line_without_secrets(access: Access) -> None:
     environment = on(access) | {"POSTSEAL_KINDS_DIR": f"whsec_{'a' * 32}", "POSTSEAL_LOG_LEVEL": "error"}
     with started("serve", "--port", "0", "--processes", "2", **environment) as (service, out, err):

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -59,6 +60,30 @@ def test_an_unread_log_drops_lines_and_counts_them() -> None:
     output = subprocess.check_output([sys.executable, "-c", STALLED_LOG], timeout=WAIT_LIMIT_S)
     written, again, report = map(json.loads, output.splitlines())
     assert (again["event"], report["event"], report["lines"]) == ("again", "log_lines_dropped", 600 - written)
+
+
+FULL_LOG = """
+import resource, structlog, sys
+from postseal import cli, logs
+sys.stderr = cli.SecretFilter(sys.stderr)
+logs.configure("info")
+for limit in (20, 20, 20, -1):
+    resource.setrlimit(resource.RLIMIT_FSIZE, (limit, -1))
+    structlog.get_logger().info("whsec_" + "a" * 32)
+"""
+
+
+def test_a_full_log_file_gets_whole_masked_lines_and_the_number_of_lost_ones(tmp_path: Path) -> None:
+    with (tmp_path / "log").open("w+") as log:
+        subprocess.run([sys.executable, "-B", "-c", FULL_LOG], stderr=log, timeout=WAIT_LIMIT_S, check=True)
+        log.seek(0)
+        *lines, report = map(json.loads, log)
+    assert ([each["event"] for each in lines], report.get("lines")) == (["whsec_***"] * 2, 2)
+
+
+def test_an_unread_terminal_does_not_block_logging() -> None:
+    program = STALLED_LOG.replace("os.pipe()", "os.openpty()").partition("written =")[0] + "print(os.read(reader, 999))"
+    assert b"xxx" in subprocess.check_output([sys.executable, "-c", program], timeout=WAIT_LIMIT_S)
 
 
 def test_requests_that_waited_too_long_for_their_turn_are_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

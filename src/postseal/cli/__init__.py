@@ -52,12 +52,16 @@ class SecretFilter:
             if (match := re.match(pattern, form))
         }
 
-    def write(self, text: str) -> int:
-        """Write `text` with its secrets masked."""
+    def mask(self, text: str) -> str:
+        """Return `text` with its secrets masked."""
         for secret, masked in self._masks.items():
             text = text.replace(secret, masked)
+        return re.sub(SENSITIVE, r"\1\2\3\4***", text)
+
+    def write(self, text: str) -> int:
+        """Write `text` with its secrets masked."""
         with suppress(OSError):
-            self._stream.write(re.sub(SENSITIVE, r"\1\2\3\4***", text))
+            self._stream.write(self.mask(text))
         return len(text)
 
     def flush(self) -> None:
@@ -84,6 +88,7 @@ def main() -> None:
                 own_device = import_module("postseal.cli.own_device")
             own_device.run(words[1:])
         case _:
+            os.environ.pop("PROMETHEUS_MULTIPROC_DIR", None)  # It would mix in the metrics of other programs and runs.
             _program(words)
 
 

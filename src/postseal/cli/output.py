@@ -74,10 +74,10 @@ def echo(lines: str) -> None:
     print(*map(text, lines.split("\n")), sep="\n", flush=True)
 
 
-def can_print() -> bool:
-    """Whether stdout accepts a few lines without blocking."""
+def can_print(wait_s: float = 0) -> bool:
+    """Whether stdout accepts a few lines without blocking, at the latest after `wait_s`."""
     try:
-        return bool(select.select([], [sys.stdout], [], 0)[1])
+        return bool(select.select([], [sys.stdout], [], wait_s)[1])
     except (OSError, TypeError):  # The stream has no descriptor, or is None.
         return True
 

@@ -17,10 +17,12 @@ import uvloop
 from typer import BadParameter, Option, Typer, progressbar
 
 from postseal import logs, tracing
+from postseal.cli import discard_stdout
 from postseal.cli.command import Session, command
 from postseal.cli.output import (
     OUTCOME_UNKNOWN,
     TRY_AGAIN,
+    can_print,
     database_errors,
     echo,
     fail,
@@ -232,7 +234,13 @@ def _print_expired(session: Session, tenants: list["Expired"]) -> None:
 
 
 def _announce(session: Session, document: dict[str, Any], line: str) -> None:
-    if session.as_json:
-        print_json(document)
-    else:
-        echo(line)
+    """Report the start on stdout. A full disk or a stalled reader must not stop the service."""
+    if not can_print(wait_s=1):
+        return
+    try:
+        if session.as_json:
+            print_json(document)
+        else:
+            echo(line)
+    except OSError:
+        discard_stdout()
