@@ -18,7 +18,8 @@ from postseal.private_files import open_private
 
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 COPY_RATIO: Final = 1.1  # A copy can be larger than the database, because pages split and WAL frames have a header.
-REPAIR_BYTES: Final = 144 << 10  # Creating an empty database needs about this much, with its WAL and WAL index.
+EMPTY_BYTES: Final = 52 << 10  # The size of an empty database.
+CREATE_BYTES: Final = 144 << 10  # Creating an empty database needs about this much, with its WAL and WAL index.
 REPAIR_INODES: Final = 4  # For those three files, and the folder of the damaged files.
 PROBE_BYTES: Final = 4 * CHECKPOINT_BYTES  # Detects a quota while there is still room to checkpoint a full WAL.
 PROBE_INTERVAL_S: Final = 60.0
@@ -143,8 +144,9 @@ class DiskSpace:
         """The free space plus the files that a repair may delete, or 0 if even an empty database would not fit."""
         damaged_bytes, reserve_bytes = self.measure_damaged(), file_size(self.reserve)
         room_bytes = self.spare_bytes(0, copy_bytes) + damaged_bytes + reserve_bytes
-        lacks_inodes = not damaged_bytes and system.lacks_inodes(self._folder, REPAIR_INODES - bool(reserve_bytes))
-        return 0 if lacks_inodes or room_bytes < REPAIR_BYTES else room_bytes
+        inodes = REPAIR_INODES - 1 if reserve_bytes else REPAIR_INODES  # Deleting the reserve frees one.
+        lacks_inodes = not damaged_bytes and system.lacks_inodes(self._folder, inodes)
+        return 0 if lacks_inodes or room_bytes < CREATE_BYTES else room_bytes
 
     def measure_damaged(self) -> int:
         """The size of the damaged files of past repairs."""

@@ -67,7 +67,15 @@ from postseal.device.home import (
     translate_disk_errors,
 )
 from postseal.device.logs import defer_records, log
-from postseal.device.space import COPY_RATIO, PROBE_BYTES, REPAIR_INODES, RESERVE_BYTES, DiskSpace, advise_on_copy
+from postseal.device.space import (
+    COPY_RATIO,
+    EMPTY_BYTES,
+    PROBE_BYTES,
+    REPAIR_INODES,
+    RESERVE_BYTES,
+    DiskSpace,
+    advise_on_copy,
+)
 from postseal.device.system import NO_SPACE
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import exists, open_private, rewrite_in_place
@@ -648,9 +656,10 @@ class Store:
         lacks_wal = file_inode(self._wal) is None and system.refuses_new_files(self._folder)
         if lacks_wal and not is_immutable:
             raise disk_full(self._file)
-        snapshot = None
         if self._is_writable() and not lacks_wal:
-            snapshot = repair.read_snapshot(self._file) if file_size(self._wal) else None
+            with suppress(OSError):
+                if file_size(self._wal) and repair.has_gap(self._wal):
+                    raise Damaged  # This kind of connection cannot close without deleting the WAL.
             connection = connect(self._file)
         elif not file_size(self._wal):
             return connect(self._file, mode="rw&immutable=1")  # This mode would ignore a WAL.
@@ -659,10 +668,6 @@ class Store:
         else:
             raise database_error(self._file, sqlite3.SQLITE_CANTOPEN)
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # Keeps the WAL index in memory.
-        with suppress(sqlite3.DatabaseError):  # The caller's transaction reports the error.
-            if snapshot is not None and contradicts(connection, snapshot):
-                self._connection = connection  # Closing it would delete the WAL before the repair.
-                raise Damaged
         return connection
 
     def _disconnect(self) -> None:
@@ -717,7 +722,8 @@ class Store:
             raise HomeUnusable(f"{self._file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
         self._was_intact = False
         if self._should_postpone_repair():
-            self._damaged_inode, self._must_keep_wal = self.inode, False
+            self._damaged_inode = self.inode
+            self._must_keep_wal = False  # The WAL is intact, and acknowledgements need its space.
             raise NoRoomForRepair(*self._explain_no_room())
         self._damaged_inode = None
         self._release_files()
@@ -735,13 +741,13 @@ class Store:
     def _should_postpone_repair(self) -> bool:
         """Whether the repair would not fit. It would move the files away first, and no event could leave any more.
 
-        Damage to the WAL cannot wait, because closing the connection would delete the WAL.
+        Damage to the WAL cannot wait, because the next write would overwrite the commits that SQLite ignores.
         """
         copy_bytes = file_size(self._file) + file_size(self._wal)
         room_bytes = self.space.measure_room_for_repair(copy_bytes)
         if room_bytes >= copy_bytes * COPY_RATIO or self.inode is None or self._has_lost_wal_index():
             return False
-        return check_files(self._file, lambda database: has_unsent_beyond(database, room_bytes))
+        return check_files(self._file, lambda database: has_unsent_beyond(database, room_bytes - EMPTY_BYTES))
 
     def _explain_no_room(self) -> tuple[str, str]:
         moved = self._folder / "damaged"
