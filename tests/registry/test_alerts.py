@@ -2,7 +2,7 @@
 
 import asyncio
 from typing import Any
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from alerting import CLONE, ON_CALL, RETURN, SILENCE, WAIT, Watched
@@ -134,15 +134,10 @@ async def test_an_outage_between_two_tenants_of_a_round_is_noticed(watched: Watc
     """Regression: after a machine was suspended during a round, every device was reported as silent."""
     watched.watch("device_silent")
     new_tenant(access, "other")
-    claim_tenant = alerts._claim_tenant
-
-    async def claim_after_outage(operator: Operator, after: str) -> str | None:
-        if after == "acme":
-            await asyncio.to_thread(watched.execute, OUTAGE)
-        return await claim_tenant(operator, after)
-
-    with patch.object(alerts, "_claim_tenant", claim_after_outage), patch.object(alerts, "HEAD_START_S", None):
-        await watched.evaluate("SELECT")
+    watched.execute(f"{alerts.CREATE_FEEDS}; {OUTAGE}")
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute(alerts.LOCK_FEED, {"tenant": "acme"})  # This tenant's evaluation is still running.
+        assert await watched.operator.transact(alerts._claim_tenant, "acme") == "other"
     assert await watched.evaluate(SILENCE, FIVE_MINUTES_PASS) == []
     assert await watched.evaluate(*[FIVE_MINUTES_PASS] * 3) == ["firing"]
 

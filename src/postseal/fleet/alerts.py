@@ -135,6 +135,15 @@ WHERE tenant IN (
     FOR NO KEY UPDATE SKIP LOCKED
 )
 """
+# RECORD_OUTAGE skips a tenant whose evaluation is running. The next round copies the time from the other tenants.
+COPY_OUTAGE: LiteralString = """
+WITH latest AS (SELECT max(resumed_at) FROM alert_feeds WHERE resumed_at <= now())
+UPDATE alert_feeds SET resumed_at = (TABLE latest)
+WHERE tenant IN (
+    SELECT tenant FROM alert_feeds WHERE resumed_at < (TABLE latest) AND tenant NOT IN (SELECT tenant FROM fences)
+    FOR NO KEY UPDATE SKIP LOCKED
+)
+"""
 # A claim only spreads tenants over processes, and is not a lock. The second comparison handles a clock set back.
 CLAIM_TENANT: LiteralString = """
 UPDATE alert_feeds SET evaluated_at = now()
@@ -288,6 +297,7 @@ class Evaluator:
 
     async def _start_evaluations(self) -> None:
         await self._operator.transact(Operator.execute, CREATE_FEEDS)
+        await self._operator.transact(Operator.execute, COPY_OUTAGE)
         tenant = ""
         while True:
             async with self._turns:  # A process that is behind leaves the remaining tenants to other processes.
