@@ -7,6 +7,7 @@ import logging
 import os
 import re
 import select
+import stat
 import sys
 import time
 import traceback
@@ -78,6 +79,8 @@ class _DroppingHandler(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self._descriptor = _reopen_terminal() if os.isatty(STDERR) else STDERR
+        # `select` promises only this much room in a pipe.
+        self._max_bytes = select.PIPE_BUF if stat.S_ISFIFO(os.fstat(STDERR).st_mode) else None
         self._mask: Callable[[str], str] = getattr(sys.stderr, "mask", str)  # See `cli.SecretFilter`.
         self._unwritten = b""  # The end of a line that did not fit. It precedes the next line.
         self._dropped = 0
@@ -107,7 +110,7 @@ class _DroppingHandler(logging.Handler):
         with suppress(OSError):
             while data and select.select([], [self._descriptor], [], wait_s)[1]:
                 with suppress(BlockingIOError):  # Another process is writing to the terminal.
-                    data = data[os.write(self._descriptor, data) :]
+                    data = data[os.write(self._descriptor, data[: self._max_bytes]) :]
                 if (wait_s := give_up_s - time.monotonic()) <= 0:
                     break
         return data
@@ -117,12 +120,16 @@ class _DroppingHandler(logging.Handler):
 def _reopen_terminal() -> int:
     """Return a descriptor that never blocks, because `select` reports room on a terminal even if no line fits.
 
-    Setting O_NONBLOCK on stderr itself would also affect the shell.
+    Setting O_NONBLOCK on stderr itself would also affect the shell. On a slow terminal, the lines of several processes
+    can interleave.
     """
-    try:
-        return os.open(os.ttyname(STDERR), os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
-    except OSError:  # The terminal may belong to another user.
-        return STDERR
+    flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY
+    with suppress(OSError):
+        return os.open(os.ttyname(STDERR), flags)
+    with suppress(OSError):  # Another user's terminal can be opened only as the controlling terminal.
+        os.tcgetpgrp(STDERR)  # This raises for any other terminal.
+        return os.open("/dev/tty", flags)
+    return STDERR
 
 
 def _create_handler() -> logging.Handler:

@@ -81,8 +81,9 @@ def test_a_full_log_file_gets_whole_masked_lines_and_the_number_of_lost_ones(tmp
     assert ([each["event"] for each in lines], report.get("lines")) == (["whsec_***"] * 2, 2)
 
 
-def test_an_unread_terminal_does_not_block_logging() -> None:
-    program = STALLED_LOG.replace("os.pipe()", "os.openpty()").partition("written =")[0] + "print(os.read(reader, 999))"
+@pytest.mark.parametrize("change", [("os.pipe", "os.openpty"), ("2000", "12000")], ids=["terminal", "long lines"])
+def test_a_line_that_fits_only_in_part_does_not_block(change: tuple[str, str]) -> None:
+    program = STALLED_LOG.replace(*change).partition("written =")[0] + "print(os.read(reader, 999))"
     assert b"xxx" in subprocess.check_output([sys.executable, "-c", program], timeout=WAIT_LIMIT_S)
 
 
