@@ -139,7 +139,7 @@ class Metrics:
 
     def _define_backlog(self) -> None:
         gauge = partial(self._gauge, mode="livemostrecent")
-        # In the mode of the others, this gauge would be absent until a query succeeds, and its alert could not fire.
+        # With `livemostrecent`, this gauge would be absent until a query succeeds, and its alert could not fire.
         self.backlog_read_at = gauge(
             "backlog_read_timestamp_seconds", "Unix time of the last backlog query", mode="livemax"
         )

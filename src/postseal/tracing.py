@@ -119,7 +119,7 @@ def _mask_arguments(record: logging.LogRecord) -> bool:
 
 
 def _warn(problem: str) -> None:
-    logging.getLogger("postseal.tracing").warning("Tracing is off: %s", problem)
+    logging.getLogger("postseal.tracing").warning("No traces are exported: %s", problem)
 
 
 def _otlp_variable(name: str) -> str:

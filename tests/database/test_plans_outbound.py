@@ -339,7 +339,7 @@ def test_keys_are_found_by_their_index_when_it_is_taller_than_the_primary_key(
     with as_owner(access) as owner:
         owner.execute(FILL.format(tenants=1, destinations=150, deliveries=1).encode())
         owner.execute(f"ALTER INDEX {KEY[0]} SET (fillfactor = 10); REINDEX INDEX {KEY[0]}".encode())
-    for statement in (FIND_EXISTING, broadcast_queue.FIND_ALREADY_SENT):
+    for statement in (FIND_EXISTING, broadcast_queue.FIND_ENQUEUED):
         plan = planned(access, statement, f"SET LOCAL random_page_cost = {random_page_cost}; {SET_BOUNDS_AND_PLANS}")
         assert KEY[0] in [node.get("Index Name") for node in plan.nodes]
 

@@ -75,7 +75,7 @@ def echo(lines: str) -> None:
 
 
 def can_print(wait_s: float = 0) -> bool:
-    """Whether stdout accepts a few lines without blocking, at the latest after `wait_s`."""
+    """Whether stdout accepts a few lines without blocking. Waits up to `wait_s` for room."""
     try:
         return bool(select.select([], [sys.stdout], [], wait_s)[1])
     except (OSError, TypeError):  # The stream has no descriptor, or is None.

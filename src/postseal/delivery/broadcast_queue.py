@@ -118,7 +118,7 @@ async def record_results(connection: Connection, tenant: str, targets: Sequence[
     await connection.execute(RECORD_RESULTS, parameters)
 
 
-FIND_ALREADY_SENT: LiteralString = """
+FIND_ENQUEUED: LiteralString = """
 WITH wanted AS MATERIALIZED (
     SELECT number, idempotency_key, data_hash FROM broadcasts
     WHERE tenant = %(tenant)s AND number = ANY (ARRAY(SELECT DISTINCT unnest(%(numbers)s::bigint[])))
@@ -148,7 +148,7 @@ async def _cancel(connection: Connection, tenant: str, targets: Sequence[Target]
     }
     results = [
         Target(stream, number, sequence) if sequence else Target(stream, number, code=State.CANCELLED)
-        async for stream, number, sequence in await execute_indexed(connection, FIND_ALREADY_SENT, parameters)
+        async for stream, number, sequence in await execute_indexed(connection, FIND_ENQUEUED, parameters)
     ]
     await record_results(connection, tenant, results)
     return [each.stream for each in results if each.code]

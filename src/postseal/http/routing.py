@@ -482,7 +482,7 @@ def _route(
         takes_key = operation.method == "POST" and "idempotency_key" in values
         if takes_key and (key := read_headers(request.headers, EnqueueHeaders).idempotency_key):
             if values["idempotency_key"] not in (None, key):
-                raise Refused(Reason.REQUEST_INVALID, "Idempotency-Key differs from idempotencyKey: send only one")
+                raise Refused(Reason.REQUEST_INVALID, "Idempotency-Key differs from idempotencyKey: use one value")
             values["idempotency_key"] = key
         try:
             arguments = operation.request_type(**values)
