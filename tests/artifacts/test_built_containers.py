@@ -155,8 +155,15 @@ def test_chart_passes_the_linter():
         ("replicas=2,persistence.accessMode=ReadWriteMany", "Replicas must share"),
         ("replicas=2,database.url=x,database.ownerSecret=x", "Replicas must share"),
         ("database.ownerSecret=x", "Set both"),
+        ("databse.url=x", "(?s)schema.*databse"),
+        ("persistence.existingclaim=x", "(?s)schema.*existingclaim"),
+        ("image.tag=20270102", "(?s)schema.*string"),
     ],
 )
 def test_chart_refuses_unsafe_values(values: str, error: str):
     with pytest.raises(AssertionError, match=error):
         run("helm", "template", CHART, "--set=image.repository=postseal", f"--set={values}")
+
+
+def test_chart_probes_the_configured_port():
+    assert "containerPort: 9000}" in run("helm", "template", CHART, "--set=image.repository=x,settings.port=9000")

@@ -241,3 +241,8 @@ def test_proxy_waits_for_the_longest_poll(server: Server, url: str):
     began_s = time.monotonic()
     assert server.status(f"--oauth2-bearer {created['credential']} '{poll}'") == 200
     assert time.monotonic() - began_s > 29
+
+
+def test_repeating_the_database_step_keeps_the_owners_password(server: Server):
+    server.shell(f"set +e\n{STEPS['database']}")
+    assert "up to date" in server.shell("postseal migrate")

@@ -52,7 +52,7 @@ spec:
               value: {{ quote . }}
             {{- end }}
           ports:
-            - {name: http, containerPort: 8080}
+            - {name: http, containerPort: {{ (.Values.settings).port | default 8080 }}}
           # Crash recovery of the embedded database can take 15 minutes.
           startupProbe:
             httpGet: {path: /healthz, port: http}
