@@ -454,6 +454,24 @@ def test_a_tenant_is_not_deleted_or_moved_if_two_databases_may_be_meant(
         assert "name different databases" in cli("tenant", *words.split(), *option).why
 
 
+@pytest.mark.parametrize(("server", "warns"), [("new", True), ("127.0.0.1:1", False), ("127.0.0.1:6432", False)])
+def test_a_command_warns_if_the_owners_url_differs_from_the_services(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, server: str, *, warns: bool
+) -> None:
+    """Regression: after the database had moved, revocations and backups silently used the old one."""
+    (file := tmp_path / "postseal.toml").write_text(f'database_url = "postgresql://{server}/d"')
+    monkeypatch.setenv("POSTSEAL_CONFIG", str(file))
+    monkeypatch.setenv("POSTSEAL_DATABASE_URL", f"postgresql://owner:{CANARY}@127.0.0.1:1/d")
+    errors = cli("tenant", "list").err
+    assert ("the settings file names" in errors, CANARY in errors) == (warns, False)
+
+
+def test_a_forgotten_url_creates_no_embedded_database(cli: Cli, tmp_path: Path) -> None:
+    """Regression: the service was ready without any tenant, and replaced the external database's passwords."""
+    (tmp_path / "roles.pgpass").touch(0o600)
+    assert "If that database is external" in cli("migrate", "--data-dir", tmp_path).why
+
+
 def test_a_mistyped_data_directory_does_not_select_the_external_database(
     cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

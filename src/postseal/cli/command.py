@@ -3,7 +3,7 @@
 import os
 import pwd
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from inspect import Signature, signature
 from pathlib import Path
@@ -105,9 +105,12 @@ def open_session(
     """Build a session from the common options, the environment and the settings file."""
     overrides = {"data_dir": data_dir, "database_url": database_url}
     settings = load_settings(os.environ, config, overrides)
+    without_database = {name: text for name, text in os.environ.items() if name not in DATABASE_VARIABLES}
     if (config or data_dir) and not database_url:
-        without_database = {name: text for name, text in os.environ.items() if name not in DATABASE_VARIABLES}
         _require_same_database(load_settings(without_database, config, overrides), settings)
+    elif (file := os.environ.get("POSTSEAL_CONFIG")) and "POSTSEAL_DATABASE_URL" in os.environ and not database_url:
+        with suppress(StartupError):  # The file may be valid only together with the variable.
+            _warn_of_other_database(load_settings(without_database, Path(file), overrides), settings)
     is_ambiguous = bool(data_dir and settings.database_url and not database_url)
     return Session(settings, as_json, is_data_dir_ambiguous=is_ambiguous)
 
@@ -122,6 +125,16 @@ def _require_same_database(named: Settings, used: Settings) -> None:
             f"{describe_database(used)}. To use the first, pass it with --config, and unset POSTSEAL_DATABASE_URL and "
             "POSTSEAL_DATA_DIR. To use the second, omit --data-dir, and replace --config with POSTSEAL_CONFIG."
         )
+
+
+def _warn_of_other_database(in_file: Settings, used: Settings) -> None:
+    """A server's commands get the owner's URL from the environment, and that URL may be outdated.
+
+    This is only a warning, because some commands must bypass a pooler. PgBouncer's default port causes none.
+    """
+    named, actual = describe_database(in_file), describe_database(used)
+    if in_file.database_url and named != actual and "port=6432" not in named:
+        say(f"warning: POSTSEAL_DATABASE_URL selects {actual}, but the settings file names {named}. Check both URLs")
 
 
 def describe_database(settings: Settings) -> str:

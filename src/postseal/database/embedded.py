@@ -697,8 +697,9 @@ def _ensure_running(home: Home, log: FilteringBoundLogger) -> bool:
 def _start_server(home: Home, log: FilteringBoundLogger) -> None:
     if home.data.is_symlink() and not exists(home.data):  # initdb would replace the cluster's password file
         raise StartupError(f"{home.data} links to a missing directory. Mount its disk, or remove the link.")
-    if not exists(home.data) and exists(home.passfile) and exists(home.root / "roles.pgpass"):
-        advice = f"Put it back. To restore a backup or create an empty database, move {home.passfile} away."
+    if not exists(home.data) and exists(home.root / "roles.pgpass"):
+        advice = "Put it back." if exists(home.passfile) else "If that database is external, set `database_url`."
+        advice += f" To restore a backup or create an empty database, move {home.root}/*pgpass away."
         raise StartupError(f"{home.data} is missing, although this directory has had a database. {advice}")
     try:
         major = int((home.data / "PG_VERSION").read_bytes()) if exists(home.data) else None
