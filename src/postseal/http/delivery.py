@@ -12,7 +12,7 @@ from uuid import UUID
 from weakref import WeakValueDictionary
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from postseal import tracing
 from postseal.correlation import new_correlation_id
@@ -35,7 +35,6 @@ from postseal.http.routing import (
     ApiRequest,
     Body,
     Content,
-    EnqueueHeaders,
     Nothing,
     RawEnvelope,
     Route,
@@ -120,6 +119,12 @@ class NewDeliveries(Struct, frozen=True, forbid_unknown_fields=True):
     """A batch of deliveries to any destinations of the project."""
 
     deliveries: Annotated[list[KeyedDelivery], Meta(min_length=1, max_length=MAX_ENQUEUED)]
+
+
+class EnqueueHeaders(Struct, frozen=True):
+    """A single JSON delivery, a command and a broadcast require an idempotency key."""
+
+    idempotency_key: IdempotencyKey | UnsetType = field(default=UNSET, name="Idempotency-Key")
 
 
 class EnvelopeOptions(Struct, frozen=True, rename="camel"):

@@ -82,12 +82,6 @@ class Nothing(Struct, frozen=True):
     """An empty query or body."""
 
 
-class EnqueueHeaders(Struct, frozen=True):
-    """A single JSON delivery, a command and a broadcast require an idempotency key."""
-
-    idempotency_key: IdempotencyKey | UnsetType = msgspec.field(default=UNSET, name="Idempotency-Key")
-
-
 class SignatureHeaders(Struct, frozen=True):
     """The headers of a request that a device has signed (protocol section 8)."""
 
@@ -245,6 +239,9 @@ class Router:
 
         if body is None:
             _require_scope(caller, path, headers)
+            # Ignoring a filter or a `dryRun` would widen a change. Libraries send `{}` or `null` for an empty body.
+            if request.declared_bytes > len("null") and caller.role is not Role.DEVICE:
+                raise Refused(Reason.REQUEST_INVALID, "This request takes no body. Omit it.")
             if has_waited:  # The credential may have been revoked meanwhile.
                 await authenticate()
             return ApiRequest(caller, request.peer, action, path, query, headers, Nothing(), "", authenticate)
@@ -401,6 +398,12 @@ class OperatorHeaders(Struct):
     ) = msgspec.field(name=TENANT_HEADER, default=UNSET)
 
 
+class KeyedOperatorHeaders(OperatorHeaders):
+    """The optional headers of an operation that takes an idempotency key."""
+
+    idempotency_key: IdempotencyKey | UnsetType = msgspec.field(name="Idempotency-Key", default=UNSET)
+
+
 def operation_routes(service: Service, router: Router) -> list[Route]:
     """Build the routes of all operations."""
     routes: list[Route] = []
@@ -473,14 +476,14 @@ def _route(
     service: Service, router: Router, operation: Operation[Any, Any], path: str, parameters: type[Struct], *, role: Role
 ) -> Route:
     query, body = (parameters, Nothing) if operation.method == "GET" else (Nothing, parameters)
+    takes_key = operation.method == "POST" and "idempotency_key" in operation.fields
     # The changes of senders are safe to repeat.
     uses_nonce = operation.method == "POST" and operation.changes_state and role is Role.OPERATOR
 
     async def run(request: ApiRequest[Any, Any]) -> Response:
         caller = request.caller
         values = msgspec.structs.asdict(request.query) | msgspec.structs.asdict(request.body) | request.path
-        takes_key = operation.method == "POST" and "idempotency_key" in values
-        if takes_key and (key := read_headers(request.headers, EnqueueHeaders).idempotency_key):
+        if takes_key and (key := read_headers(request.headers, KeyedOperatorHeaders).idempotency_key):
             if values["idempotency_key"] not in (None, key):
                 raise Refused(Reason.REQUEST_INVALID, "Idempotency-Key differs from idempotencyKey: use one value")
             values["idempotency_key"] = key
@@ -509,7 +512,7 @@ def _route(
         (role,),
         {operation.status: operation.result_type} if operation.result_type else {204: None},
         query=query,
-        headers=OperatorHeaders,
+        headers=KeyedOperatorHeaders if takes_key else OperatorHeaders,
         bodies=[] if body is Nothing else [_operation_body(operation, body, service.settings.max_payload_bytes)],
         reasons=(Reason.NOT_FOUND, *operation.errors, *([Reason.CONFLICT] if uses_nonce else [])),
     )
