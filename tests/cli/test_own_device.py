@@ -537,6 +537,8 @@ def test_error_is_one_line_without_a_traceback(machine: Machine, case: str):
         "receive --wait 31",
         "send x",
         "outbox list --limit 0",
+        "receive --exec=",
+        "send heartbeat {} --project apollo --project zeus",
     ],
 )
 def test_usage_error_exits_with_2(machine: Machine, line: str):

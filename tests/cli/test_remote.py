@@ -284,6 +284,33 @@ def send(cli: Cli, url: str, tenant: str, shared_access: Access, keys: Path) -> 
     return "command", "send", tenant, "apollo", "d1", "acknowledgement", data
 
 
+def test_a_repeated_option_is_refused_unless_it_takes_a_list(local: Cli, tenant: str) -> None:
+    """Regression: this command revoked only the last device's credentials, and reported success."""
+    ran = local("credential", "revoke", tenant, "--all", "--yes", "--yes", "--device", "d2", "--device=d1")
+    assert (ran.code, "--device takes only one value" in ran.err) == (2, True)
+    assert local("project", "create", tenant, "zeus").code == 0
+    invited = local("device", "invite", tenant, "d2", "--project", "apollo", "--project", "zeus", "--json")
+    assert invited.document["projects"] == ["apollo", "zeus"]
+
+
+def test_repeating_a_cancelled_command_warns(remote: Cli, tenant: str, send: tuple[str, ...]) -> None:
+    words = (*send, "--idempotency-key", "k", "--json")
+    [command] = {remote(*words).document["command"] for _ in range(2)}
+    assert remote("command", "cancel", tenant, "apollo", command).code == 0
+    assert "a delivery that is cancelled" in remote(*words).err
+
+
+def test_the_audit_list_says_how_to_continue_and_finds_an_identity(
+    remote: Cli, tenant: str, send: tuple[str, ...]
+) -> None:
+    assert remote(*send).code == 0
+    audit = ("audit", "list", tenant)
+    first, *_, last = remote(*audit, "--json").document["items"]
+    assert remote(*audit, "--limit", 1).text.endswith(f"continue with --before {last['id']}\n")
+    assert remote(*audit, "--limit", 1, "--after", 0).text.endswith(f"continue with --after {first['id']}\n")
+    assert remote(*audit, "--search", last["eventIdentity"], "--json").document["items"] == [last]
+
+
 def test_revoking_a_signing_key_remotely_says_where_to_do_it(
     remote: Cli, tenant: str, shared_access: Access, keys: Path
 ) -> None:

@@ -555,6 +555,20 @@ def test_a_signed_envelope_must_have_the_idempotency_key_of_the_header(publisher
         assert publisher.post(DELIVERIES, body, content_type=ENVELOPE_MEDIA_TYPE, idempotency_key=key).status == status
 
 
+def test_a_request_that_takes_no_body_refuses_one(publisher: Publisher):
+    """Regression: a cancellation for one device cancelled the whole broadcast."""
+    publisher.also("sensor", mode="pull")
+    path, document = "/v1/projects/apollo/broadcasts", {"devices": "all", "kind": DATA["kind"], "data": DATA}
+    path += f"/{publisher.post(path, document, idempotency_key='k').document['broadcast']}/cancel"
+    assert publisher.post(path, {"devices": ["other"]}).status == 400
+    assert publisher.post(path, {}).document["cancelled"] == 1
+
+
+@pytest.mark.parametrize("query", ["outcome=denied", "reason=forbidden"])
+def test_an_unknown_audit_filter_is_refused(publisher: Publisher, query: str):
+    assert publisher.read(f"/v1/admin/audit?{query}", credential=publisher.credential("operator")).status == 400
+
+
 def test_senders_cannot_use_the_idempotency_keys_of_the_service(publisher: Publisher):
     answers = [publisher.send(key="postseal:a"), post(publisher, envelope(publisher, key="postseal:b"))]
     assert [answer.document.get("reason") for answer in answers] == ["payload_invalid"] * 2

@@ -26,6 +26,7 @@ ON_DEVICE = {
     "rotate-key": "Switch to a new signing key.",
 }
 """The `postseal device` commands that run on the device itself."""
+REPEATED_OPTION = "takes only one value here. Give it once, or run one command for each value."
 
 # Matches the password or token in an argument that is a URL, up to its last @. A `{` before it indicates JSON.
 LOGIN = r"(?s)[^:{]*(?:://[^:/@]*)?((://|:).+@)"

@@ -235,8 +235,9 @@ def _report(session: Session, operation: AnyOperation, arguments: Document, inpu
         _print(render(operation.show, inputs | result))
     else:
         _print(Table(result["items"], _columns(operation)) if "items" in result else arguments | result)
-    if not session.as_json and result.get("next") is not None and "before" not in operation.fields:
-        _print(f"continue with --after {result['next']}")
+    if not session.as_json and result.get("next") is not None:
+        is_backward = "before" in operation.fields and inputs.get("after") is None
+        _print(f"continue with {'--before' if is_backward else '--after'} {result['next']}")
     if operation.failure and (message := operation.failure(inputs | result)):
         fail(message)
 

@@ -13,7 +13,7 @@ import shlex
 import signal
 import sys
 import time
-from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
+from argparse import Action, ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
@@ -23,7 +23,7 @@ from importlib import import_module
 from typing import Any, NoReturn, TypeVar, cast
 
 from postseal import tracing
-from postseal.cli import ON_DEVICE, discard_stdout, exec_handler
+from postseal.cli import ON_DEVICE, REPEATED_OPTION, discard_stdout, exec_handler
 from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
@@ -154,6 +154,18 @@ def _become_owner(args: Namespace) -> None:
     os.environ.update(variables if os.geteuid() else {})
 
 
+class _StoreOnce(Action):
+    """Stores a value, and refuses a repeated option. The default action would silently keep only the last value."""
+
+    def __call__(
+        self, parser: ArgumentParser, namespace: Namespace, values: object, option_string: str | None = None
+    ) -> None:
+        if self.dest in namespace.given:
+            parser.error(f"{option_string} {REPEATED_OPTION}")
+        namespace.given += (self.dest,)
+        setattr(namespace, self.dest, values)
+
+
 def parser() -> ArgumentParser:
     """Build the parser. Its result names the `command`, and has `usage_error` to report wrong usage."""
     wide = partial(HelpFormatter, max_help_position=30)
@@ -165,9 +177,10 @@ def parser() -> ArgumentParser:
         text = text or ON_DEVICE[command]
         added = groups[group].add_parser(name, help=text, description=text, allow_abbrev=False, formatter_class=wide)
         if handler:
+            added.register("action", None, _StoreOnce)
             added.add_argument("--home", metavar="FOLDER", help="The device's home. Default: POSTSEAL_DEVICE_HOME.")
             added.add_argument("--json", action="store_true", dest="as_json", help="Print JSON.")
-            added.set_defaults(command=command, handler=handler, usage_error=added.error)
+            added.set_defaults(command=command, handler=handler, usage_error=added.error, given=())
         else:
             groups[command] = added.add_subparsers(title="commands", metavar="COMMAND", required=True)
         return added.add_argument
@@ -448,6 +461,8 @@ def _receive_waiting(device: Device, handler: Handler, wait_s: int) -> int:
 
 
 def _receive(args: Namespace) -> None:
+    if args.exec == "":  # Without a program, the commands would be printed and count as succeeded.
+        args.usage_error("--exec is empty. Check the shell variable that supplies it")
     if args.timeout and not args.exec:
         args.usage_error("--timeout needs --exec")
     if not (args.exec or sys.stdout):  # The commands would succeed unseen.

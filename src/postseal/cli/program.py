@@ -1,5 +1,6 @@
 """The tree of server commands."""
 
+from collections import Counter
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.util import find_spec
@@ -7,9 +8,9 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from typer import BadParameter, Option, Typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup, TyperOption
 
-from postseal.cli import ON_DEVICE
+from postseal.cli import ON_DEVICE, REPEATED_OPTION
 from postseal.registry import OPERATION_MODULES
 
 VERBS = {
@@ -78,6 +79,17 @@ class _Group(TyperGroup):
             formatter.write_dl(list(ON_DEVICE.items()))
 
 
+class _Command(TyperCommand):
+    """Refuses a repeated option that takes one value. The parser would silently keep only the last value."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        *_, given = self.make_parser(ctx).parse_args(list(args))
+        for each, count in Counter(given).items():
+            if count > 1 and isinstance(each, TyperOption) and not (each.multiple or each.is_flag):
+                ctx.fail(f"{each.opts[0]} {REPEATED_OPTION}")
+        return super().parse_args(ctx, args)
+
+
 def parse_text(text: str) -> str:
     """Refuse the empty value of an unset shell variable. As a host, it would mean every address."""
     if not text:
@@ -121,11 +133,12 @@ def _commands(name: str) -> Typer:
     """Load the commands of a group's operations, then its hand-written commands, which take precedence."""
     module = f"postseal.cli.{name.replace('-', '_')}"
     app: Typer = getattr(import_module(module), "app", Typer()) if find_spec(module) else Typer()
-    if not any(name in groups for groups in OPERATION_MODULES.values()):
-        return app
     group = Typer()
-    import_module("postseal.cli.operations").add_operations(group, name)
+    if any(name in groups for groups in OPERATION_MODULES.values()):
+        import_module("postseal.cli.operations").add_operations(group, name)
     group.registered_commands += app.registered_commands
+    for command in group.registered_commands:
+        command.cls = _Command
     return group
 
 

@@ -35,6 +35,7 @@ from postseal.registry.operation import (
     doc,
     operation,
 )
+from postseal.rules.delivery import State
 from postseal.wire.envelope import decode_json
 from postseal.wire.payload import MAX_VALUE_BYTES
 
@@ -318,6 +319,9 @@ async def send_command(operator: Operator, request: CommandToSend) -> SentComman
     if isinstance(result, NotEnqueued):
         raise AdminError(result.reason, result.detail)
     deliveries.warn_if_disabled(operator, result)
+    if not result.new and result.state in (State.CANCELLED, State.EXPIRED, State.DEAD):
+        problem = f"nothing was sent, because this idempotency key belongs to a delivery that is {result.state}"
+        operator.warnings.add(f"{problem}. Check `postseal command show` before you send it with a new key")
     return SentCommand.of(result)
 
 

@@ -58,12 +58,20 @@ class EventQuery(Request):
     after: Annotated[EventId | None, doc("The first events after this one.", metavar="ID")] = None
     limit: Limit = DEFAULT_LIMIT
     device: Annotated[Id | None, doc("Only events by or about this device, but not its deliveries.")] = None
-    action: Annotated[Text | None, doc("Only this action, such as key.revoke.")] = None
-    search: Annotated[Text | None, doc("Only events whose account, device or detail has this.", metavar="TEXT")] = None
+    action: Annotated[
+        Text | None, doc("Only this action, as the log names it: key.revoke, device.enrol, enqueue, …")
+    ] = None
+    search: Annotated[
+        Text | None, doc("Only events whose account, device, detail or event identity has this.", metavar="TEXT")
+    ] = None
 
     def __post_init__(self) -> None:
         if self.before is not None and self.after is not None:
             raise ValueError("give `before` or `after`, not both")
+        if self.outcome and self.outcome not in OUTCOMES:
+            raise ValueError(f"the outcome is unknown: use one of {', '.join(OUTCOMES)}")
+        if self.reason and self.reason not in tuple(Reason):
+            raise ValueError("the reason is unknown: see docs/reasons.md")
 
 
 class Event(Result):
@@ -115,7 +123,8 @@ FROM (
            AND (%(outcome)s::text IS NULL OR outcome = %(outcome)s)
            AND (%(device)s::text IS NULL OR %(device)s IN (device, detail ->> 'device', detail ->> 'producer'))
            AND (%(action)s::text IS NULL OR action = %(action)s)
-           AND (%(search)s::text IS NULL OR strpos(concat_ws(' ', account, device, detail), %(search)s) > 0)
+           AND (%(search)s::text IS NULL
+                OR strpos(concat_ws(' ', account, device, detail, encode(event_identity, 'hex')), %(search)s) > 0)
            AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
     FROM {events} AND {bound}
     ORDER BY {order} LIMIT %(max_scanned)s
