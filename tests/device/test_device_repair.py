@@ -458,9 +458,10 @@ def test_a_repair_that_cannot_start_keeps_a_damaged_wal(home: Path, opened: Open
 @pytest.mark.parametrize(
     "fault", ["", "repair.make_private_folder = lambda _: sys.exit()"], ids=["repaired", "stopped"]
 )
-def test_a_damaged_wal_is_noticed_while_its_index_cannot_be_opened(home: Path, opened: Opened, fault: str):
+@pytest.mark.parametrize("page", [0, 25], ids=["header", "frame"])
+def test_a_damaged_wal_is_noticed_while_its_index_cannot_be_opened(home: Path, opened: Opened, fault: str, page: int):
     send_and_die(home)
-    scribble(home / "device.db-wal", 25)
+    scribble(home / "device.db-wal", page, b"damage")
     code = f"import sys\nfrom postseal.device import repair\n{fault}\nDevice.inspect(home)"
     run_program(home, code, env=with_failing_calls("open64", "device.db-shm", count=2))
     assert pending(opened(home)) == list(range(1, 61))

@@ -91,6 +91,7 @@ class _Log(msgspec.Struct, frozen=True):
     frames: list[tuple[int, bytes]]  # The numbers and contents of the intact committed pages, oldest first.
     page_count: float  # The database's last size, or infinity if it is in doubt.
     has_gap: bool
+    is_header_intact: bool
 
 
 class _Stream(msgspec.Struct, frozen=True):
@@ -375,6 +376,12 @@ def has_gap(wal: Path) -> bool:
     return _read_log(read_file(wal)[0], 0).has_gap
 
 
+def hides_commits(wal: Path) -> bool:
+    """Whether SQLite would ignore commits that a repair can read. Raises OSError."""
+    log = _read_log(read_file(wal)[0], 0)
+    return log.has_gap or (bool(log.frames) and not log.is_header_intact)
+
+
 def read_frame_headers(wal: Path) -> dict[int, bytes]:
     """Return the header of each frame, by the offset at which the frame ends. Raises OSError."""
     with wal.open("rb") as opened:
@@ -401,7 +408,8 @@ def _read_log(wal: bytes, file_pages: int) -> _Log:
             intact.append((frame.number, bytes(frame.page)))
         follows_damage = not is_intact
     is_partial = 0 < len(intact) < len(committed)
-    return _Log(intact, committed[-1].page_count if intact and not is_partial else math.inf, has_gap=is_partial)
+    page_count = committed[-1].page_count if intact and not is_partial else math.inf
+    return _Log(intact, page_count, has_gap=is_partial, is_header_intact=is_header_intact)
 
 
 def _parse_frames(wal: bytes, order: str) -> Iterator[_Frame]:

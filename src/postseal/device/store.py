@@ -658,7 +658,7 @@ class Store:
             raise disk_full(self._file)
         if self._is_writable() and not lacks_wal:
             with suppress(OSError):
-                if file_size(self._wal) and repair.has_gap(self._wal):
+                if file_size(self._wal) and repair.hides_commits(self._wal):
                     raise Damaged  # This kind of connection cannot close without deleting the WAL.
             connection = connect(self._file)
         elif not file_size(self._wal):
