@@ -78,9 +78,7 @@ class _DroppingHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self._descriptor = _reopen_terminal() if os.isatty(STDERR) else STDERR
-        # `select` promises only this much room in a pipe.
-        self._max_bytes = select.PIPE_BUF if stat.S_ISFIFO(os.fstat(STDERR).st_mode) else None
+        self._descriptor = _reopen_stderr()
         self._mask: Callable[[str], str] = getattr(sys.stderr, "mask", str)  # See `cli.SecretFilter`.
         self._unwritten = b""  # The end of a line that did not fit. It precedes the next line.
         self._dropped = 0
@@ -109,25 +107,26 @@ class _DroppingHandler(logging.Handler):
         give_up_s = time.monotonic() + wait_s
         with suppress(OSError):
             while data and select.select([], [self._descriptor], [], wait_s)[1]:
-                with suppress(BlockingIOError):  # Another process is writing to the terminal.
-                    data = data[os.write(self._descriptor, data[: self._max_bytes]) :]
+                with suppress(BlockingIOError):  # Another process is writing.
+                    data = data[os.write(self._descriptor, data) :]
                 if (wait_s := give_up_s - time.monotonic()) <= 0:
                     break
         return data
 
 
 @cache
-def _reopen_terminal() -> int:
-    """Return a descriptor that never blocks, because `select` reports room on a terminal even if no line fits.
+def _reopen_stderr() -> int:
+    """Return a non-blocking descriptor for a terminal or a pipe, where `select` reports room even if no line fits.
 
-    Setting O_NONBLOCK on stderr itself would also affect the shell. On a slow terminal, the lines of several processes
-    can interleave.
+    Setting O_NONBLOCK on stderr itself would also affect the shell. If the reader is slow, the lines of several
+    processes can interleave. Returns stderr itself if it is of another type, or belongs to another user.
     """
     flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY
     with suppress(OSError):
-        return os.open(os.ttyname(STDERR), flags)
-    with suppress(OSError):  # Another user's terminal can be opened only as the controlling terminal.
-        os.tcgetpgrp(STDERR)  # This raises for any other terminal.
+        if os.isatty(STDERR) or stat.S_ISFIFO(os.fstat(STDERR).st_mode):
+            return os.open(f"/proc/self/fd/{STDERR}", flags)
+    with suppress(OSError):  # Any user can open the controlling terminal.
+        os.tcgetpgrp(STDERR)  # This raises unless stderr is that terminal.
         return os.open("/dev/tty", flags)
     return STDERR
 
