@@ -561,6 +561,8 @@ def test_a_request_that_takes_no_body_refuses_one(publisher: Publisher):
     path, document = "/v1/projects/apollo/broadcasts", {"devices": "all", "kind": DATA["kind"], "data": DATA}
     path += f"/{publisher.post(path, document, idempotency_key='k').document['broadcast']}/cancel"
     assert publisher.post(path, {"devices": ["other"]}).status == 400
+    head = request("POST", path, credential=publisher.sender, transfer_encoding="chunked")
+    assert publisher.site.ask(head + b'f\r\n{"dryRun":true}\r\n0\r\n\r\n').reason == "request_invalid"
     assert publisher.post(path, {}).document["cancelled"] == 1
 
 

@@ -215,6 +215,20 @@ class Request:
         if self._has_type_parameter:
             detail = "Content-Type must have no parameters. Remove `charset`, which many HTTP libraries add."
             raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, detail)
+        return await self._read_bounded(max_bytes)
+
+    async def require_no_body(self) -> None:
+        """Raise Refused for a body other than `{}`, `null` or the like, which libraries send for an empty one."""
+        try:
+            await self._read_bounded(len("null"))
+        except BodyRefused as refused:
+            if refused.reason is not Reason.BODY_TOO_LARGE:
+                raise
+            raise Refused(
+                Reason.REQUEST_INVALID, "This request takes no body, so it has no filter or dry run."
+            ) from None
+
+    async def _read_bounded(self, max_bytes: int) -> bytes:
         if self.caller or max_bytes > UNCOUNTED_BYTES:
             self.limits = self._budget.limits_of(self.caller, self.peer)
         body = bytearray()

@@ -239,10 +239,10 @@ class Router:
 
         if body is None:
             _require_scope(caller, path, headers)
-            # Ignoring a filter or a `dryRun` would widen a change. Libraries send `{}` or `null` for an empty body.
-            if request.declared_bytes > len("null") and caller.role is not Role.DEVICE:
-                raise Refused(Reason.REQUEST_INVALID, "This request takes no body. Omit it.")
-            if has_waited:  # The credential may have been revoked meanwhile.
+            # Ignoring a filter or a `dryRun` would widen a change.
+            if request.scope["method"] == "POST" and (request.declared_bytes or "transfer-encoding" in headers):
+                await request.require_no_body()
+            if has_waited or request.has_late_body:  # The credential may have been revoked meanwhile.
                 await authenticate()
             return ApiRequest(caller, request.peer, action, path, query, headers, Nothing(), "", authenticate)
         raw = await request.read_body(body.content.media_type, body.max_bytes)
