@@ -142,6 +142,14 @@ async def test_an_outage_between_two_tenants_of_a_round_is_noticed(watched: Watc
     assert await watched.evaluate(*[FIVE_MINUTES_PASS] * 3) == ["firing"]
 
 
+async def test_an_earlier_outage_in_a_moved_tenants_cell_delays_no_other_tenant(watched: Watched, access: Access):
+    watched.watch("device_silent")
+    new_tenant(access, "other")
+    moved = "INSERT INTO alert_feeds (tenant, resumed_at) VALUES ('other', now() - interval '6 minutes')"
+    await watched.evaluate(moved, SILENCE, FIVE_MINUTES_PASS)
+    assert "device_silent device/sensor" in await watched.firing()
+
+
 async def test_a_slow_round_of_evaluations_is_no_outage(watched: Watched, access: Access):
     """Regression: with many tenants, each tenant had a gap between its evaluations, so every silence alert was late."""
     watched.watch("device_silent")

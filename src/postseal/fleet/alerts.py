@@ -136,8 +136,11 @@ WHERE tenant IN (
 )
 """
 # RECORD_OUTAGE skips a tenant whose evaluation is running. The next round copies the time from the other tenants.
+# An older time is ignored, because a tenant may have brought it from another cell.
 COPY_OUTAGE: LiteralString = """
-WITH latest AS (SELECT max(resumed_at) FROM alert_feeds WHERE resumed_at <= now())
+WITH latest AS (
+    SELECT max(resumed_at) FROM alert_feeds WHERE resumed_at BETWEEN now() - interval '5 minutes' AND now()
+)
 UPDATE alert_feeds SET resumed_at = (TABLE latest)
 WHERE tenant IN (
     SELECT tenant FROM alert_feeds WHERE resumed_at < (TABLE latest) AND tenant NOT IN (SELECT tenant FROM fences)
