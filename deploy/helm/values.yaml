@@ -1,6 +1,6 @@
 image:
   repository: ""  # Required: the repository to which you pushed the image.
-  tag: ""  # Defaults to the chart's appVersion.
+  tag: ""  # Defaults to the chart's appVersion. Quote a number, or use --set-string.
   pullSecrets: []  # Example: [{name: my-secret}]
 
 # Without a URL, one pod runs the embedded database.

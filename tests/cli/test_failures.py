@@ -454,14 +454,14 @@ def test_a_tenant_is_not_deleted_or_moved_if_two_databases_may_be_meant(
         assert "name different databases" in cli("tenant", *words.split(), *option).why
 
 
-@pytest.mark.parametrize(("server", "warns"), [("new", True), ("127.0.0.1:1", False), ("127.0.0.1:6432", False)])
+@pytest.mark.parametrize(("server", "warns"), [("new:6432", True), ("%2Fmissing", False), ("%2Fmissing:6432", False)])
 def test_a_command_warns_if_the_owners_url_differs_from_the_services(
     cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, server: str, *, warns: bool
 ) -> None:
     """Regression: after the database had moved, revocations and backups silently used the old one."""
     (file := tmp_path / "postseal.toml").write_text(f'database_url = "postgresql://{server}/d"')
     monkeypatch.setenv("POSTSEAL_CONFIG", str(file))
-    monkeypatch.setenv("POSTSEAL_DATABASE_URL", f"postgresql://owner:{CANARY}@127.0.0.1:1/d")
+    monkeypatch.setenv("POSTSEAL_DATABASE_URL", f"postgresql://owner:{CANARY}@%2Fmissing/d")
     errors = cli("tenant", "list").err
     assert ("the settings file names" in errors, CANARY in errors) == (warns, False)
 

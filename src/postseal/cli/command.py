@@ -130,11 +130,12 @@ def _require_same_database(named: Settings, used: Settings) -> None:
 def _warn_of_other_database(in_file: Settings, used: Settings) -> None:
     """A server's commands get the owner's URL from the environment, and that URL may be outdated.
 
-    This is only a warning, because some commands must bypass a pooler. PgBouncer's default port causes none.
+    It only warns, because some commands must bypass a pooler. PgBouncer's default port counts as PostgreSQL's.
     """
     named, actual = describe_database(in_file), describe_database(used)
-    if in_file.database_url and named != actual and "port=6432" not in named:
-        say(f"warning: POSTSEAL_DATABASE_URL selects {actual}, but the settings file names {named}. Check both URLs")
+    if in_file.database_url and actual not in (named, named.replace(" port=6432", "")):
+        advice = "Check both URLs. On an installed server, the variable is set in /etc/postseal/owner.env"
+        say(f"warning: POSTSEAL_DATABASE_URL selects {actual}, but the settings file names {named}. {advice}")
 
 
 def describe_database(settings: Settings) -> str:

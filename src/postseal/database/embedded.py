@@ -699,7 +699,7 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
         raise StartupError(f"{home.data} links to a missing directory. Mount its disk, or remove the link.")
     if not exists(home.data) and exists(home.root / "roles.pgpass"):
         advice = "Put it back." if exists(home.passfile) else "If that database is external, set `database_url`."
-        advice += f" To restore a backup or create an empty database, move {home.root}/*pgpass away."
+        advice += f" To create or restore an embedded database, move {home.root}/*pgpass away."
         raise StartupError(f"{home.data} is missing, although this directory has had a database. {advice}")
     try:
         major = int((home.data / "PG_VERSION").read_bytes()) if exists(home.data) else None

@@ -239,7 +239,8 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
         operator.warnings.add(
             "this invitation revokes no old keys or credentials. If you replace the hardware, first run"
             " `postseal key revoke` and `postseal credential revoke`, so that the old hardware cannot take commands."
-            " Only a change of projects makes the old keys and credentials expire, after `rotation_overlap_hours`"
+            " If the invitation changes the device's projects, the old keys and credentials expire after"
+            " `rotation_overlap_hours`"
         )
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 
