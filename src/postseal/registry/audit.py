@@ -10,7 +10,7 @@ from typing import Annotated, Any, LiteralString
 from msgspec import Meta, structs
 
 from postseal.database.transaction import SET_PLANS
-from postseal.errors import Outcome, Reason
+from postseal.errors import AdminError, Outcome, Reason
 from postseal.registry.devices import require_visible
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
@@ -68,10 +68,6 @@ class EventQuery(Request):
     def __post_init__(self) -> None:
         if self.before is not None and self.after is not None:
             raise ValueError("give `before` or `after`, not both")
-        if self.outcome and self.outcome not in OUTCOMES:
-            raise ValueError(f"the outcome is unknown: use one of {', '.join(OUTCOMES)}")
-        if self.reason and self.reason not in tuple(Reason):
-            raise ValueError("the reason is unknown: see docs/reasons.md")
 
 
 class Event(Result):
@@ -170,6 +166,10 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
 
     On the database, the command without a tenant lists the platform's events, such as the deletion of a tenant.
     """
+    if request.outcome and request.outcome not in OUTCOMES:
+        raise AdminError(Reason.REQUEST_INVALID, f"the outcome is unknown: use one of {', '.join(OUTCOMES)}")
+    if request.reason and request.reason not in tuple(Reason):
+        raise AdminError(Reason.REQUEST_INVALID, "the reason is unknown: see docs/reasons.md")
     if request.device is not None:
         await require_visible(operator, request.device)
     is_forward, is_platform = request.after is not None, operator.is_local and operator.tenant_filter is None
