@@ -28,6 +28,8 @@ def events_of(path: Path) -> Iterator[str]:
     for call in calls:
         if _logs(call.func) or (isinstance(call.func, ast.Name) and call.func.id in {*by_name, "logging_errors"}):
             yield from _texts(call.args[0])
+        elif ast.unparse(call.func) == "_log.log":  # The level comes first.
+            yield from _texts(call.args[1])
     for node in ast.walk(tree):
         if isinstance(node, ast.Assign) and [ast.unparse(target) for target in node.targets] == ["event"]:
             yield from _texts(node.value)

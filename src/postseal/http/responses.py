@@ -5,6 +5,7 @@ headers follow draft-ietf-httpapi-ratelimit-headers-10.
 """
 
 import asyncio
+import logging
 import math
 from http import HTTPStatus
 from typing import Final
@@ -249,8 +250,9 @@ class Refusals:
                 credential_id = str(parse_credential(credential or "").credential_id)
             except ValueError:
                 credential_id = None
-            log = _log.info if fault is None else _log.warning
-            log(
+            level = logging.INFO if fault is None else logging.WARNING
+            _log.log(
+                level,
                 "refused",
                 reason=reason.value,
                 correlation_id=correlation.text(refusal.correlation_id),
@@ -266,5 +268,5 @@ class Refusals:
         suppressed = self._in_this_second.pop((reason, fault)) - LOG_LINES_PER_S
         if suppressed > 0:
             fields = {} if fault is None else {"cause": "fault", "why": fault or "various faults"}
-            log = _log.info if fault is None else _log.warning
-            log("refusal log lines suppressed", reason=reason.value, refusals=suppressed, **fields)
+            level = logging.INFO if fault is None else logging.WARNING
+            _log.log(level, "refusal log lines suppressed", reason=reason.value, refusals=suppressed, **fields)
