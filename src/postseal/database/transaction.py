@@ -176,6 +176,9 @@ class NotBegun(psycopg.OperationalError):
 class NotPrimary(NotBegun):
     """The connection leads to a standby, through a pooler or because of `target_session_attrs`."""
 
+    def __init__(self) -> None:
+        super().__init__("the server is a standby, but `database_url` must lead to the primary")
+
 
 @asynccontextmanager
 async def first_round_trip(connection: Connection) -> AsyncGenerator[None]:
@@ -185,7 +188,7 @@ async def first_round_trip(connection: Connection) -> AsyncGenerator[None]:
     except psycopg.Error as error:
         if _is_from_standby(error):
             await abort(connection)
-            raise NotPrimary("the server is a standby, but `database_url` must lead to the primary") from None
+            raise NotPrimary from None
         if isinstance(error, psycopg.OperationalError) and connection.closed:
             await abort(connection)
             raise NotBegun(str(error)) from None
@@ -312,7 +315,7 @@ async def in_one_exchange(
             if isinstance(error, psycopg.errors.ObjectInUse):
                 raise TenantFenced from None
             if _is_from_standby(error):
-                raise NotBegun(str(error)) from None
+                raise NotPrimary from None
             raise
     return results[len(begin) :]
 
