@@ -46,7 +46,9 @@ def no_runs(tmp_path: Path) -> None:
 
 @contextmanager
 def receiving(home: Path, *options: str, script: str = SCRIPT, setup: str = "") -> Generator[subprocess.Popen[str]]:
-    words = ["receive", "--home", str(home), "--exec", shlex.join(["sh", "-c", script, "sh", str(home.parent)])]
+    words = ["receive", "--home", str(home)]
+    if "--exec" not in options:
+        words += ["--exec", shlex.join(["sh", "-c", script, "sh", str(home.parent)])]
     code = f"""
 from postseal.cli import own_device
 from postseal.device import receive
