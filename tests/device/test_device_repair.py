@@ -147,6 +147,14 @@ def test_a_damaged_log_is_noticed_without_the_snapshot(home: Path, opened: Opene
     assert status.streams[0].pending > 45
 
 
+def test_a_damaged_wal_header_is_noticed_without_the_snapshot(home: Path, opened: Opened):
+    """Regression: SQLite ignored the whole WAL, and its events were lost without a report."""
+    send_and_die(home)
+    scribble(home / "device.db-copy", 0)
+    scribble(home / "device.db-wal", 0, b"damage")
+    assert pending(opened(home)) == list(range(1, 61))
+
+
 @pytest.fixture
 def synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """The content of the snapshot at each fsync. A power cut can bring back the last one."""

@@ -604,7 +604,7 @@ class Store:
         """Repair a damaged WAL if the snapshot is unreadable. Usually the snapshot reveals the ignored commits."""
 
         def is_damaged() -> bool:
-            return repair.read_snapshot(self._file) is None and repair.has_gap(self._wal)
+            return repair.read_snapshot(self._file) is None and repair.hides_commits(self._wal)
 
         with self._repair_on_damage(), suppress(OSError, HomeUnusable, OutboxFull):
             if is_damaged():
