@@ -35,6 +35,7 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.delivery.sweep import composed_sweep
 from postseal.errors import AdminError, Reason, Receipt, Refusal, Refused, Unavailable
 from postseal.feed.events import FeedReader
+from postseal.fleet import alerts
 from postseal.ingest import commit, receive
 from postseal.recovery import move
 from postseal.recovery.backup import back_up, restore
@@ -706,6 +707,15 @@ async def test_no_part_of_the_service_touches_a_paused_tenant(
             with pytest.raises(Unavailable, match="is moving"):
                 await call
     assert rows_of(source) == before
+
+
+async def test_an_outage_of_the_source_delays_no_alert_of_the_targets_tenants(cells: Cells) -> None:
+    execute(cells.source, f"{alerts.CREATE_FEEDS}; UPDATE alert_feeds SET resumed_at = now()")  # noqa: S608 - a constant
+    new_tenant(cells.target, "resident")
+    await cells.move()
+    with as_owner(cells.target) as owner:
+        assert owner.execute(alerts.CREATE_FEEDS).rowcount == 1
+        assert owner.execute(alerts.COPY_OUTAGE).rowcount == 0
 
 
 async def test_a_nonce_stays_used_after_a_move(cells: Cells) -> None:

@@ -366,6 +366,7 @@ class Move:
             for table in TIMELINE_TABLES:
                 await _change_rows(target, table, MAP_TIMELINE, old=old_timeline, new=new_timeline)
             await target.query(KEEP_ROLLBACK, at=went_back_at)
+            await target.query(BACKDATE_OUTAGE)
             for table, column, sequence in await target.query(IDENTITY_COLUMNS, tables=tables):
                 advance = sql.SQL(ADVANCE_SEQUENCE).format(sql.Identifier(column), sql.Identifier(table))
                 await target.query(advance, sequence=sequence)
@@ -462,6 +463,10 @@ UPDATE tenants SET went_back_at = (
     SELECT at FROM (VALUES (went_back_at), (%(at)s::timestamptz)) AS losses (at)
     ORDER BY abs(date_part('epoch', at) - date_part('epoch', now())) LIMIT 1
 ) WHERE tenant = %(tenant)s
+"""
+# `alerts.COPY_OUTAGE` would apply a more recent outage of the source to all tenants of the target.
+BACKDATE_OUTAGE: LiteralString = """
+UPDATE alert_feeds SET resumed_at = least(resumed_at, now() - interval '5 minutes') WHERE tenant = %(tenant)s
 """
 IDENTITY_COLUMNS: LiteralString = """
 SELECT relname, attname, pg_get_serial_sequence(relname::text, attname)
