@@ -130,7 +130,7 @@ def _require_same_database(named: Settings, used: Settings) -> None:
 def _warn_of_other_database(in_file: Settings, used: Settings) -> None:
     """A server's commands get the owner's URL from the environment, and that URL may be outdated.
 
-    It only warns, because some commands must bypass a pooler. PgBouncer's default port counts as PostgreSQL's.
+    A difference is not an error, because some commands must bypass a pooler. Port 6432 (PgBouncer) counts as 5432.
     """
     named, actual = describe_database(in_file), describe_database(used)
     if in_file.database_url and actual not in (named, named.replace(" port=6432", "")):
