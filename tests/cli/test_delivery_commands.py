@@ -41,8 +41,12 @@ def test_local_and_remote_commands_agree(
             send = ("broadcast", "send", "acme", "apollo", "proposal-decision", json.dumps(decision()), "--json")
             assert "either" in run(*send).err
             assert run(*send, "--all").document["devices"] == 0
-            sent = run(*send, "--device", "nobody").document["broadcast"]
-            assert "destination_unknown" in run("broadcast", "show", "acme", "apollo", sent).text
+            sent = run(*send, "--device", "nobody")
+            assert "no such devices, so they get no command: nobody" in sent.err
+            shown = run("broadcast", "show", "acme", "apollo", json.loads(sent.out)["broadcast"]).text
+            assert "destination_unknown" in shown
+            assert "proposal-decision" in shown
+            assert "proposal-decision" in run("broadcast", "list", "acme", "apollo").text
         for line in ("delivery list acme apollo", f"delivery show acme {insert_intent(access)}", "intent list"):
             assert remote(*line.split()).text == on_database(*line.split()).text
         assert remote("intent", "cancel", "acme", "--yes").text == "1 cancelled\n"

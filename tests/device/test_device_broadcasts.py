@@ -89,3 +89,12 @@ def test_broadcast_to_all_skips_a_device_that_left_the_project(service: Plane, t
             plane.enrol(tmp_path / "home", "sensor", project, adds_key=True)
             commands.send_all("heartbeat", beat(1))
     assert plane.query("SELECT devices FROM broadcasts WHERE tenant = %s ORDER BY number") == [(0,), (1,)]
+
+
+@pytest.mark.usefixtures("device")
+def test_a_broadcast_and_its_repeat_name_unknown_devices(commands: Commands, caplog: pytest.LogCaptureFixture):
+    for _ in range(2):
+        assert commands.send_many(["sensor", "snesor"], "heartbeat", beat(1), idempotency_key="k").unknown == (
+            "snesor",
+        )
+    assert "get no command: snesor" in caplog.text

@@ -69,11 +69,12 @@ class CommandStatus(Struct, frozen=True, rename="camel"):
 
 
 class Broadcast(Struct, frozen=True, rename="camel"):
-    """A command that was accepted for a number of devices."""
+    """A command that was accepted for a number of devices. `unknown` has up to 20 names that are not devices."""
 
     broadcast: str
     idempotency_key: str
     devices: int
+    unknown: tuple[str, ...] = ()
 
 
 class _Sent(Struct):
@@ -214,10 +215,15 @@ class Commands:
     def send_many(
         self, devices: Iterable[str], kind: str, data: Data = None, **options: Unpack[CommandOptions]
     ) -> Broadcast:
-        """Send a command to each of these devices in one request."""
+        """Send a command to each of these devices in one request. Logs a warning if a device does not exist."""
         require_type(Iterable, "a list of names", devices=devices)
         names = [devices] if isinstance(devices, str) else list(devices)
-        return self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
+        sent = self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
+        if sent.unknown:
+            log.warning(
+                "postseal: the project has no such devices, so they get no command: %s", ", ".join(sent.unknown)
+            )
+        return sent
 
     def send_all(self, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> Broadcast:
         """Send a command to every device of the project."""

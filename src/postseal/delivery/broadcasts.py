@@ -55,11 +55,15 @@ DeviceList = Annotated[list[Id], Meta(min_length=1, max_length=MAX_LISTED)]
 
 
 class AcceptedBroadcast(Result):
-    """A stored broadcast and its number of devices. `new` is false if an earlier request created it."""
+    """A stored broadcast and its number of devices. `new` is false if an earlier request created it.
+
+    `unknown` has up to 20 listed names that are not devices of the project. They count in `devices`.
+    """
 
     broadcast: str
     idempotency_key: str
     devices: int
+    unknown: list[str]
     new: bool
 
 
@@ -74,7 +78,7 @@ UNFINISHED: LiteralString = """
 SELECT FROM broadcasts WHERE tenant = %(tenant)s AND project = %(project)s AND request IS NOT NULL
 """
 FIND_BY_KEY: LiteralString = """
-SELECT broadcast::text, content_hash, devices FROM broadcasts
+SELECT broadcast::text, content_hash, devices, unknown[:20] FROM broadcasts
 WHERE tenant = %(tenant)s AND project = %(project)s AND idempotency_key = %(key)s
 """
 INSERT_TARGETS: LiteralString = """
@@ -99,9 +103,10 @@ WITH listed AS MATERIALIZED (
     SELECT %(tenant)s, stream, %(number)s FROM listed WHERE stream IS NOT NULL
 )
 UPDATE broadcasts
-SET devices = (SELECT count(*) FROM listed), unknown = ARRAY(SELECT name FROM listed WHERE stream IS NULL)
+SET kind = %(kind)s, devices = (SELECT count(*) FROM listed),
+    unknown = ARRAY(SELECT name FROM listed WHERE stream IS NULL)
 WHERE tenant = %(tenant)s AND number = %(number)s AND request IS NOT NULL
-RETURNING devices
+RETURNING devices, unknown[:20]
 """
 
 
@@ -134,6 +139,7 @@ async def accept(
         "project": project,
         "broadcast": broadcast,
         "key": key,
+        "kind": request.data.get("kind"),
         "content_hash": content_hash,
         "data_hash": data_hash,
         "account": account,
@@ -151,18 +157,19 @@ async def accept(
             unfinished = (await connection.execute(UNFINISHED, values)).rowcount
         inserted = await (await connection.execute(INSERT, values)).fetchone()
         if inserted is None:
-            [(original, original_hash, count)] = await (await connection.execute(FIND_BY_KEY, values)).fetchall()
+            found = await connection.execute(FIND_BY_KEY, values)
+            [(original, original_hash, count, unknown)] = await found.fetchall()
             if original_hash != content_hash:
                 raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for other data or devices")
             charge(count / ROWS_PER_PERMIT)
-            return AcceptedBroadcast(original, key, count, new=False)
+            return AcceptedBroadcast(original, key, count, unknown, new=False)
         [number] = inserted
         if unfinished >= MAX_UNFINISHED:
             problem = f"{unfinished} broadcasts are still being signed: retry later, and check the worker"
             raise Unavailable(problem, is_excess=True)
         charge_copies(0)  # Refuse a caller in debt before a row is written for each device.
         await outbox.check_broadcast(connection, tenant, project, request)
-        [(count,)] = await (await connection.execute(INSERT_TARGETS, values | {"number": number})).fetchall()
+        [(count, unknown)] = await (await connection.execute(INSERT_TARGETS, values | {"number": number})).fetchall()
         charge(count / ROWS_PER_PERMIT)
         if count > MAX_DEVICES:
             raise Refused(Reason.REQUEST_INVALID, f"the project has more than {MAX_DEVICES} devices: send to lists")
@@ -171,7 +178,7 @@ async def accept(
             connection, tenant=tenant, project=project, account=account, action="broadcast.send", detail=detail
         )
         refunds.append(charge_copies(count * len(data) // BYTES_PER_PERMIT))
-        return AcceptedBroadcast(broadcast, key, count, new=True)
+        return AcceptedBroadcast(broadcast, key, count, unknown, new=True)
 
     try:
         return await outbox.database.transact(insert, tenant=tenant)
@@ -196,6 +203,7 @@ class Broadcast(Result):
     """
 
     broadcast: str
+    kind: str
     idempotency_key: str
     created_at_ms: int
     devices: int
@@ -204,7 +212,7 @@ class Broadcast(Result):
 
 
 FIND: LiteralString = """
-SELECT number, idempotency_key, created_at, devices, unknown FROM broadcasts
+SELECT number, kind, idempotency_key, created_at, devices, unknown FROM broadcasts
 WHERE tenant = %s AND project = %s AND broadcast = %s
 """
 COUNT_STATES: LiteralString = """
@@ -239,7 +247,7 @@ async def describe(
     connection: Connection, tenant: str, project: str, broadcast: str, charge: Callable[[float], None] = lambda _: None
 ) -> Broadcast:
     """Return the progress of a broadcast. Raises Refused (`not_found`)."""
-    number, key, created_at, devices, unknown = await _find(connection, tenant, project, broadcast)
+    number, kind, key, created_at, devices, unknown = await _find(connection, tenant, project, broadcast)
     charge(devices / ROWS_PER_PERMIT)
     values = {"tenant": tenant, "number": number, "limit": MAX_REFUSALS_SHOWN}
     states = dict.fromkeys(("waiting", "refused", *map(str, State)), 0)
@@ -248,7 +256,7 @@ async def describe(
     states["waiting"] = devices - sum(states.values())
     refused = [RefusedDevice(*row) for row in await (await connection.execute(LIST_REFUSED, values)).fetchall()]
     refused += [RefusedDevice(name, EnqueueCode.DESTINATION_UNKNOWN) for name in unknown]
-    return Broadcast(broadcast, key, milliseconds(created_at), devices, states, refused[:MAX_REFUSALS_SHOWN])
+    return Broadcast(broadcast, kind, key, milliseconds(created_at), devices, states, refused[:MAX_REFUSALS_SHOWN])
 
 
 class BroadcastToSend(Request):
@@ -291,7 +299,7 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         replace_key=request.replace_key,
     )
     outbox, tenant = operator_outbox(operator), operator.tenant
-    return await accept(
+    accepted = await accept(
         outbox,
         tenant,
         request.project,
@@ -302,6 +310,9 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         operator.charge,
         operator.charge_copies,
     )
+    if accepted.unknown:
+        operator.warnings.add(f"the project has no such devices, so they get no command: {', '.join(accepted.unknown)}")
+    return accepted
 
 
 class BroadcastQuery(Request):
@@ -315,6 +326,7 @@ class BroadcastItem(Result):
     """A summary of a broadcast. `waiting` counts the devices whose command is not signed yet."""
 
     broadcast: str
+    kind: str
     idempotency_key: str
     created_at_ms: int
     devices: int
@@ -328,12 +340,12 @@ class BroadcastList(Result):
 
 
 LIST: LiteralString = """
-SELECT broadcast, idempotency_key, created_at, devices, coalesce(q.count, 0) AS waiting
+SELECT broadcast, kind, idempotency_key, created_at, devices, coalesce(q.count, 0) AS waiting
 FROM broadcasts
 LEFT JOIN (SELECT number, count(*) FROM broadcast_queue WHERE tenant = %(tenant)s GROUP BY number) AS q USING (number)
 WHERE tenant = %(tenant)s AND project = %(project)s ORDER BY number DESC LIMIT %(limit)s
 """
-COLUMNS: Final = ("broadcast", "idempotencyKey", "createdAtMs", "devices", "waiting")
+COLUMNS: Final = ("broadcast", "kind", "idempotencyKey", "createdAtMs", "devices", "waiting")
 
 
 @operation("GET", PATH, command="broadcast list TENANT PROJECT", columns=COLUMNS)
@@ -350,7 +362,8 @@ class OneBroadcast(Request):
 
 
 def _view(broadcast: Document) -> View:
-    record = {name: broadcast[name] for name in ("idempotencyKey", "createdAtMs", "devices")} | broadcast["states"]
+    record = {name: broadcast[name] for name in ("kind", "idempotencyKey", "createdAtMs", "devices")}
+    record |= broadcast["states"]
     return [record, "", Table(broadcast["refused"], ("device", "code"))] if broadcast["refused"] else record
 
 

@@ -749,6 +749,7 @@ CREATE TABLE broadcasts (
     account         text COLLATE "C" NOT NULL,
     -- The delivery request as JSON. It is erased once the broadcast has no rows in `broadcast_queue`.
     request         bytea,
+    kind            text COLLATE "C" NOT NULL DEFAULT '',
     devices         integer NOT NULL DEFAULT 0,
     -- The names in the request that are not devices of the project.
     unknown         text[] NOT NULL DEFAULT ARRAY[]::text[],
@@ -758,10 +759,10 @@ CREATE TABLE broadcasts (
     FOREIGN KEY (tenant, project) REFERENCES projects
 );
 CREATE INDEX broadcasts_unfinished ON broadcasts (tenant, number) WHERE request IS NOT NULL;
-GRANT SELECT (tenant, project, broadcast, number, idempotency_key, data_hash, devices, unknown, created_at)
+GRANT SELECT (tenant, project, broadcast, number, idempotency_key, kind, data_hash, devices, unknown, created_at)
     ON broadcasts TO {prefix}_admin;
 GRANT SELECT, INSERT (tenant, project, broadcast, idempotency_key, content_hash, data_hash, account, request),
-    UPDATE (request, devices, unknown) ON broadcasts TO {prefix}_delivery;
+    UPDATE (request, kind, devices, unknown) ON broadcasts TO {prefix}_delivery;
 
 -- Each device of a broadcast has a row here until its command is signed or refused, and then in `broadcast_results`.
 CREATE TABLE broadcast_queue (
