@@ -197,6 +197,16 @@ async def test_alerts_name_the_remedy_for_a_rejection_and_an_unread_subscription
     assert details["subscription/billing"].endswith("or run `postseal subscription delete`")
 
 
+async def test_the_alert_for_a_retired_devices_dead_letters_advises_no_redrive(watched: Watched, access: Access):
+    watched.watch("dead_letters")
+    commands = new_destination(access, "sensor", mode="pull")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor")], "test")
+    commands.end(1, "dead", "status_5xx")
+    await watched.evaluate("UPDATE destinations SET disabled_at = now(), disabled_reason = 'retired'", WAIT)
+    [alert] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    assert alert.detail.endswith("run `postseal dead-letter dismiss`")
+
+
 async def test_a_project_that_a_device_has_left_gets_no_alert_about_its_credential(watched: Watched, access: Access):
     watched.watch("credential_expiring")
     new_tenant(access, "acme", "zeus")

@@ -8,6 +8,7 @@ import pytest
 from effects import execute, trail
 
 from fleet import Device, as_owner, enrol, issue, locked_stream
+from outgoing import insert_intent, new_destination
 from postseal.database.access import Access
 from postseal.delivery.retirement import retire_device
 from postseal.errors import AdminError, Outcome, Reason
@@ -19,6 +20,7 @@ from postseal.registry.operation import Operator
 from postseal.registry.streams import NewFloor, Range, StreamName, raise_floor, show_stream
 from postseal.rules.stream import bitmap_to_bytes
 from postseal.service.compose import running_service
+from postseal.service.status import READ_GAPS
 from postseal.settings import Settings
 from until import until_async, waits_for_lock
 
@@ -181,6 +183,30 @@ async def test_retiring_warns_of_a_recent_restore(
     record_rollback(access, days_ago)
     await retire_device(operator, DeviceName("d1"))
     assert sum("restore or failover" in warning for warning in operator.warnings) == warnings
+
+
+async def test_a_retired_devices_gap_raises_no_gauge_and_keeps_no_key(operator: Operator, access: Access) -> None:
+    device = enrol(access, "d1")
+    set_cursor(access, device, contiguous=1, highest=4, above=0b100)
+    use = """
+        INSERT INTO key_uses (tenant, keyid, stream, last_at, kept_until)
+        SELECT tenant, keyid, %s, now(), now() FROM keys"""
+    execute(access, use, device.stream)
+    assert "gaps" in str(await keys.check_removal(operator, KeyName(device.keyid)))
+    await retire_device(operator, DeviceName("d1"))
+    assert "gaps" not in str(await keys.check_removal(operator, KeyName(device.keyid)))
+    with as_owner(access) as owner:
+        assert owner.execute(READ_GAPS, {"limit": 10}).fetchall() == [(1, 0, 0)]
+
+
+async def test_retiring_cancels_only_the_devices_own_intents(operator: Operator, access: Access) -> None:
+    enrol(access, "d1")
+    new_destination(access, "d1", mode="pull")
+    for name in ("d1", "d2"):
+        insert_intent(access, destination=name)
+    await retire_device(operator, DeviceName("d1"))
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT destination FROM intents").fetchall() == [("d2",)]
 
 
 async def test_raising_the_floor_keeps_concurrently_ingested_envelopes(operator: Operator, access: Access) -> None:

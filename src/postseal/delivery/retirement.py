@@ -5,6 +5,7 @@ from typing import Final, LiteralString
 from msgspec import Struct
 
 from postseal.delivery import pending
+from postseal.delivery.intents import IntentFilter, cancel_all_intents
 from postseal.errors import AdminError, Reason
 from postseal.registry import feed
 from postseal.registry.devices import DeviceName, lock_with_streams
@@ -61,8 +62,8 @@ class _Destination(Struct):
 async def retire_device(operator: Operator, request: DeviceName) -> None:
     """Retire a device permanently.
 
-    Its new envelopes are refused, its pull destinations are disabled, its queued commands are cancelled and its id
-    cannot be reused. Its credential stays valid, so duplicates are still acknowledged. Events that wait behind a gap
+    Its new envelopes are refused, its pull destinations are disabled, its commands and intents are cancelled and its
+    id cannot be reused. Its credential stays valid, so duplicates are still acknowledged. Events that wait behind a gap
     enter the feed. An interrupted call can be repeated.
     """
     has_changed, destinations = await operator.transact(_retire, request)
@@ -70,6 +71,8 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     for destination in destinations:
         after = 0
         while after := await operator.transact(_cancel_batch, request, destination, after):
+            has_changed = True
+        if (await cancel_all_intents(operator, IntentFilter(destination.project, request.device))).cancelled:
             has_changed = True
     # A repeat warns too, because the call that retired the device may have failed after its first commit.
     has_rolled_back = await operator.transact(Operator.execute, FIND_RECENT_ROLLBACK)

@@ -217,8 +217,9 @@ WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minut
 """
 HAS_DEAD_LETTERS: LiteralString = """
 SELECT d.project, 'destination/' || d.destination, 'has dead letters with the code ' || s.code
-       || CASE s.code
-          WHEN 'rejected'
+       || CASE
+          WHEN d.disabled_reason = 'retired' THEN ': the device is retired, so run `postseal dead-letter dismiss`'
+          WHEN s.code = 'rejected'
           THEN ': a rejection is final, so run `postseal dead-letter dismiss TENANT PROJECT --all --code rejected`'
           ELSE ': see `postseal dead-letter list`, fix the cause, then run `postseal dead-letter redrive`' END
 FROM destinations d

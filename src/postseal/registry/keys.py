@@ -515,11 +515,11 @@ MESSAGES = {
     BlockerKind.ENVELOPE: "envelopes for {place} that it signed are kept (see `postseal retention show`)",
 }
 READ_USES: LiteralString = """
-SELECT u.keyid, s.project, u.last_at, u.kept_until, octet_length(s.above) > 0
+SELECT u.keyid, s.project, u.last_at, u.kept_until, s.above <> '' AND NOT s.retired
 FROM unnest(%(keyids)s::text[]) AS k (keyid)
 CROSS JOIN LATERAL (SELECT * FROM key_uses WHERE tenant = %(tenant)s AND keyid = k.keyid ORDER BY stream) AS u
 CROSS JOIN LATERAL (
-    SELECT project, above FROM streams WHERE tenant = u.tenant AND stream BETWEEN u.stream AND u.stream
+    SELECT project, above, retired FROM streams WHERE tenant = u.tenant AND stream BETWEEN u.stream AND u.stream
     ORDER BY stream LIMIT 1
 ) AS s
 WHERE %(projects)s::text[] IS NULL OR s.project = ANY(%(projects)s)

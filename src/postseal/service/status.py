@@ -73,9 +73,9 @@ LIMIT_TIME: LiteralString = "SET LOCAL statement_timeout = '1s'"
 # This scans the table, because an index on the cursors would prevent HOT updates. 200,000 streams take about 0.1 s.
 READ_GAPS: LiteralString = """
 SELECT count(*) AS streams,
-       count(*) FILTER (WHERE above <> '') AS streams_with_gaps,
-       coalesce(sum(highest - contiguous - bit_count(above)) FILTER (WHERE above <> ''), 0)::bigint AS missing_sequences
-FROM (SELECT contiguous, highest, above FROM streams LIMIT %(limit)s) AS s
+       count(*) FILTER (WHERE has_gaps) AS streams_with_gaps,
+       coalesce(sum(highest - contiguous - bit_count(above)) FILTER (WHERE has_gaps), 0)::bigint AS missing_sequences
+FROM (SELECT contiguous, highest, above, above <> '' AND NOT retired AS has_gaps FROM streams LIMIT %(limit)s) AS s
 """
 
 # Unlike clock_timestamp(), now() can bound an index scan. Payloads of deliveries have no row in `identities`.
