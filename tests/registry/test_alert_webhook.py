@@ -69,6 +69,16 @@ async def test_a_failing_webhook_causes_no_loop_and_misses_nothing(watched: Watc
     assert len(webhook.rows()) == 2
 
 
+async def test_a_new_webhook_warns_of_alerts_that_it_does_not_get(watched: Watched, access: Access):
+    new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    await watched.evaluate(CLONE)
+    assert not watched.operator.warnings
+    new_destination(access, "pager")
+    await alerts.set_alert_webhook(watched.operator, alerts.AlertWebhook("apollo", "pager"))
+    assert "already firing" in watched.operator.warnings.pop()
+
+
 async def test_a_process_that_cannot_sign_leaves_the_tenant_to_the_others(
     watched: Watched, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

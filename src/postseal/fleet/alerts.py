@@ -580,7 +580,7 @@ class AlertWebhook(Request):
     destination: Annotated[Id, doc("A push destination.")]
 
 
-# A new webhook starts at the head. A replacement also gets the entries that its predecessor did not take.
+# A new webhook starts at the head. A replacement also gets the entries that were not enqueued for its predecessor.
 SET_WEBHOOK: LiteralString = """
 INSERT INTO alert_feeds AS f (tenant, project, destination)
 SELECT tenant, project, destination FROM destinations
@@ -589,6 +589,7 @@ ON CONFLICT (tenant) DO UPDATE
 SET project = excluded.project, destination = excluded.destination,
     pushed = CASE WHEN f.destination IS NULL THEN f.head ELSE f.pushed END
 """
+FIND_FIRING: LiteralString = "SELECT FROM incidents WHERE tenant = %(tenant)s AND fired_at IS NOT NULL LIMIT 1"
 
 
 @operation(
@@ -606,6 +607,8 @@ async def set_alert_webhook(operator: Operator, request: AlertWebhook) -> None:
         raise AdminError(Reason.NOT_FOUND, f"{problem}: see `postseal destination create`")
     if not await operator.execute(signing_keys.FIND_ACTIVE):
         raise AdminError(Reason.CONFLICT, "the tenant has no key to sign alerts: run `postseal key create`")
+    if await operator.execute(FIND_FIRING):
+        operator.warnings.add("alerts that are already firing are not sent again: see `postseal alert list`")
     await operator.audit("alert.webhook", request.project, destination=request.destination)
 
 
