@@ -4,6 +4,7 @@ import json
 import time
 from itertools import count
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from ran import Cli
@@ -12,6 +13,7 @@ from test_commands import send
 from fleet import Device, as_owner, enrol
 from outgoing import new_destination
 from postseal.database.access import Access
+from postseal.errors import Unavailable
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 
@@ -133,6 +135,13 @@ def test_a_rotation_warns_if_devices_cannot_know_the_new_key(commands: Cli) -> N
     usual = commands("key", "rotate", "acme", "--json")
     commands("key", "revoke", "acme", usual.document["nextKeyid"])
     assert ["must enrol again" in each.err for each in (usual, commands("key", "rotate", "acme"))] == [False, True]
+
+
+def test_the_repeat_of_an_interrupted_rotation_keeps_its_warning(commands: Cli) -> None:
+    commands("key", "revoke", "acme", commands("key", "create", "acme", "--json").document["nextKeyid"])
+    with patch("postseal.registry.signing_keys.rotate", side_effect=Unavailable("the connection is lost")):
+        assert commands("key", "rotate", "acme").why.count("The outcome is unknown") == 1
+    assert "must enrol again" in commands("key", "rotate", "acme").err
 
 
 def test_revoking_the_active_signing_key_warns_and_names_the_fix(commands: Cli) -> None:

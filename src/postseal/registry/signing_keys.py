@@ -279,15 +279,32 @@ async def rotate_signing_key(operator: Operator, request: SigningRotation) -> Ro
     tenant, folder = operator.tenant, folder_of(operator.settings)
     overlap_s = operator.settings.rotation_overlap_s if request.overlap_s is None else request.overlap_s
     active, next_keyid = await operator.transact(_find_current)
-    if next_keyid is None:
-        if active is None:
-            raise _no_active_key(tenant)
-        with _new_key_file(operator) as (key, _):
-            next_keyid = await operator.transact(add, key, KeyState.NEXT)
+    if next_keyid:
+        await _require_usable_file(folder, tenant, next_keyid)
+        with _new_key_file(operator, activated=next_keyid) as (next_key, next_file):
+            done = await operator.transact(rotate, next_key, overlap_s=overlap_s)
+    elif active:
+        with _new_key_file(operator) as (key, file), _new_key_file(operator, file.stem) as (next_key, next_file):
+            await _require_usable_file(folder, tenant, file.stem)
+
+            # After an interruption between two transactions, a repeat would activate the new key without the warning.
+            async def add_and_rotate(operator: Operator) -> Rotation:
+                await add(operator, key, KeyState.NEXT)
+                return await rotate(operator, next_key, overlap_s=overlap_s)
+
+            done = await operator.transact(add_and_rotate)
         operator.warnings.add(
             "the tenant had no next key, so the active key is new. Copy its file to every machine now. Devices do not "
             "know this key yet. A device that does not sync before you revoke the old key must enrol again"
         )
+    else:
+        raise _no_active_key(tenant)
+    file = path_of(folder, tenant, done.keyid)
+    return RotatedKeyFiles(done.keyid, str(file), next_file.stem, str(next_file), done.retiring, done.accept_until_ms)
+
+
+async def _require_usable_file(folder: Path, tenant: str, next_keyid: str) -> None:
+    """Raise AdminError unless this machine can sign with the next key."""
     if not exists(file := path_of(folder, tenant, next_keyid)):
         raise AdminError(
             Reason.CONFLICT,
@@ -298,10 +315,6 @@ async def rotate_signing_key(operator: Operator, request: SigningRotation) -> Ro
         await PemFolder(folder).sign(tenant, next_keyid, b"")
     except SigningFailed as error:
         raise AdminError(Reason.CONFLICT, f"the next signing key was not activated, because {error}") from None
-    with _new_key_file(operator, activated=next_keyid) as (key, next_file):
-        done = await operator.transact(rotate, key, overlap_s=overlap_s)
-    file = path_of(folder, tenant, done.keyid)
-    return RotatedKeyFiles(done.keyid, str(file), next_file.stem, str(next_file), done.retiring, done.accept_until_ms)
 
 
 async def _find_current(operator: Operator) -> tuple[str | None, str | None]:
