@@ -1,6 +1,8 @@
 """`postseal backup` and `postseal restore`: what they print, and how they fail."""
 
+import errno
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from ran import Cli
@@ -42,6 +44,16 @@ def test_backup_and_restore_round_trip(
         assert (restored["holds"], restored["counts"], restored["violations"]) == (True, {}, [])
         assert "is not empty" in on_database("restore", "--from", tmp_path / "first").why
         assert "device-01" in on_database("device", "list", "acme").text
+
+
+def test_commands_report_their_success_if_stdout_is_closed(on_database: Cli, access: Access, tmp_path: Path) -> None:
+    """Regression: they exited with 1 and no message, and a repeated restore found a database that was not empty."""
+    closed = patch("postseal.cli.output.echo", side_effect=OSError(errno.EPIPE, "Broken pipe"))
+    with closed, empty_database(access) as target:
+        assert "The migration succeeded" in on_database("migrate", "--json").why
+        assert "The backup succeeded" in on_database("backup", "--to", tmp_path / "archive").why
+        restored = on_database("restore", "--from", tmp_path / "archive", "--database-url", target.owner)
+    assert "The restore has committed" in restored.why
 
 
 def test_a_backup_names_the_schemas_of_applications(on_database: Cli, access: Access, tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from postseal.cli.output import (
     database_errors,
     echo,
     fail,
+    output_errors,
     print_json,
     print_record,
     print_table,
@@ -94,12 +95,13 @@ def backup_database(
         "sizeBytes": manifest.size_bytes,
         "sha256": manifest.sha256,
     }
-    if session.as_json:
-        print_json(result | {"rows": manifest.rows, "notIncluded": excluded})
-    else:
-        print_record(result | {"rows": sum(manifest.rows.values())})
-        echo("These files are not in the archive. Keep copies of them, and the SHA-256, in another place:")
-        print_record(excluded)
+    with output_errors(f"The backup succeeded, and its SHA-256 is {manifest.sha256}"):
+        if session.as_json:
+            print_json(result | {"rows": manifest.rows, "notIncluded": excluded})
+        else:
+            print_record(result | {"rows": sum(manifest.rows.values())})
+            echo("These files are not in the archive. Keep copies of them, and the SHA-256, in another place:")
+            print_record(excluded)
 
 
 @command(app, "restore")
@@ -137,17 +139,20 @@ def restore_database(
         "missingLogins": restored.missing_logins,
         "validFleetCodes": restored.fleet_codes,
     }
-    if session.as_json:
-        print_json(result | _findings(report))
-    else:
-        print_record(result)
-        echo("Changes made after the backup are lost. Run `postseal recover` for a report.")
-        echo("Repeat later legal holds and revocations before `postseal serve` or `postseal tenant move`.")
-        if restored.fleet_codes:
-            echo("Run `postseal fleet-code revoke` for each fleet code that was revoked or used up after the backup.")
-        if not report.holds:
-            echo("The archive has these violations:")
-            _print_report(report)
+    with output_errors("The restore has committed. Continue with docs/recovery.md, and run `postseal verify`"):
+        if session.as_json:
+            print_json(result | _findings(report))
+        else:
+            print_record(result)
+            echo("Changes made after the backup are lost. Run `postseal recover` for a report.")
+            echo("Repeat later legal holds and revocations before `postseal serve` or `postseal tenant move`.")
+            if restored.fleet_codes:
+                echo(
+                    "Run `postseal fleet-code revoke` for each fleet code that was revoked or used up after the backup."
+                )
+            if not report.holds:
+                echo("The archive has these violations:")
+                _print_report(report)
     if not report.holds:
         raise Exit(RESTORED_WITH_VIOLATIONS)
 
@@ -167,7 +172,8 @@ def archive_events(
     with explaining_interruption(partial(say, OUTCOME_UNKNOWN)), session.access(as_owner=True) as access:
         hours = session.settings.sweep_grace_hours
         archived = run_until_signal(archive(access, storage, age, session.account, only=tenant, grace_hours=hours))
-    session.print(record(archived))
+    with output_errors("The archived parts are complete. A repeat is safe"):
+        session.print(record(archived))
     if archived.locked:
         fail(f"Other sessions hold locks on these tenants: {', '.join(archived.locked)}. Repeat the command later.")
 
@@ -368,28 +374,34 @@ def migrate(
             _check_passwords(access)
         # This is last, so that no other failure can hide the advice for a replaced key.
         _prepare_key(key_file, access, session.account, is_new=new_deployment_key)
-    if session.as_json:
-        repairs = {"grants": grants, "advanced": advanced, "removed": removed}
-        print_json({"applied": applied} | {name: value for name, value in repairs.items() if value})
-        return
     lines = [f"applied {name}" for name in applied] + [f"advanced {name}" for name in advanced]
     lines += [f"removed the setting {setting}" for setting in removed]
     if cell is not None:
         lines.append(f"this is cell {cell}")
     if grants:
         lines.append(f"restored {grants} missing grants")
-    echo("\n".join(lines) or UP_TO_DATE)
+    advice: list[str] = []
     if advanced and cell is None:
-        echo("Logical replication also resets a cell's number to 0. To restore the number, repeat with --cell NUMBER.")
+        advice.append(
+            "Logical replication also resets a cell's number to 0. To restore the number, repeat with --cell NUMBER."
+        )
     if new_passwords:
-        echo(f"The new passwords are in {access.passfile}. Copy that file to any other machine that uses the database.")
-        echo("Open connections keep their access. After a leak, follow docs/runbooks/compromised-key.md.")
+        advice.append(
+            f"The new passwords are in {access.passfile}. Copy that file to any other machine that uses the database."
+        )
+        advice.append("Open connections keep their access. After a leak, follow docs/runbooks/compromised-key.md.")
     if new_deployment_key:
-        echo(
+        advice.append(
             f"The deployment key is now {key_file}. Copy it to the other machines, restart every postseal process, "
             "then run `postseal destination rotate-secret` for each push destination "
             "and `postseal webhook rotate-secret` for each webhook."
         )
+    with output_errors(" ".join(["The migration succeeded.", *advice])):
+        if session.as_json:
+            repairs = {"grants": grants, "advanced": advanced, "removed": removed}
+            print_json({"applied": applied} | {name: value for name, value in repairs.items() if value})
+        else:
+            echo("\n".join((lines or [UP_TO_DATE]) + advice))
 
 
 def _print_plan(session: Session) -> None:

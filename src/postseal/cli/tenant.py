@@ -12,7 +12,7 @@ import psycopg
 from typer import BadParameter, Option, Typer
 
 from postseal.cli.command import Session, TenantName, command, describe_database
-from postseal.cli.output import confirm, say
+from postseal.cli.output import confirm, output_errors, say
 from postseal.database.access import Access
 from postseal.database.embedded import find_libpq_variables
 from postseal.errors import StartupError, Unavailable
@@ -111,7 +111,8 @@ def move_tenant(
         else:
             with Session(settings, session.as_json).access(as_owner=True) as there:
                 cell = run_until_signal(run(here, there, settings))
-    session.print({"tenant": tenant, "cell": cell})
+    with output_errors("The command succeeded"):
+        session.print({"tenant": tenant, "cell": cell})
 
 
 @contextmanager
@@ -167,4 +168,5 @@ def delete_tenant(
         f"Remove the tenant's signing keys from {folder_of(session.settings) / tenant} on this cell's machines, and "
         "its archive files. Keep any file that another cell reads. If the tenant has moved, copy its files first."
     )
-    session.print({"tenant": tenant, "state": "deleted"})
+    with output_errors("The tenant is deleted"):
+        session.print({"tenant": tenant, "state": "deleted"})
