@@ -6,8 +6,8 @@ import hashlib
 import os
 import shutil
 import signal
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ from databases import empty_database
 from fleet import as_owner, enrol
 from outgoing import insert_intent, new_destination
 from postseal.database.access import Access
-from postseal.database.migrate import FIND_RESTORE_MARKER, RESTORE_MARKER, Migration, migrations
+from postseal.database.migrate import FIND_RESTORE_MARKER, RESTORE_MARKER, Migration, migrations, reset_role_settings
 from postseal.database.pool import Part
 from postseal.errors import ArchiveError
 from postseal.recovery import backup as module
@@ -107,6 +107,25 @@ def test_restore_creates_the_folder_of_the_roles_file(taken: Path, cluster: Acce
     with empty_database(cluster, passfile) as target:
         restore(target, taken, "os:tester")
     assert passfile.is_file()
+
+
+def test_the_owners_transactions_limit_the_locks_of_a_frozen_client(
+    taken: Path, target: Access, monkeypatch: pytest.MonkeyPatch
+):
+    begin, timeouts = psycopg.Connection.transaction, set[str]()
+
+    @contextmanager
+    def record(connection: psycopg.Connection) -> Generator[None]:
+        with begin(connection):
+            yield
+            timeouts.update(*connection.execute("SHOW idle_in_transaction_session_timeout"))
+
+    with as_owner(target) as owner:
+        monkeypatch.setattr(psycopg.Connection, "transaction", record)
+        restore(target, taken, "os:tester")
+        with begin(owner, force_rollback=True):  # Other tests share the roles.
+            reset_role_settings(owner, target.prefix, embedded=True)
+    assert timeouts == {"10s"}
 
 
 def test_restore_keeps_application_tables(taken: Path, target: Access):

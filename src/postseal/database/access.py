@@ -44,7 +44,7 @@ from postseal.database.session import (
 )
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
-    IDLE_IN_TRANSACTION_TIMEOUT,
+    LIMIT_IDLE_TIME,
     SET_CATALOG_PATH,
     Connection,
     within_deadline,
@@ -102,7 +102,7 @@ class Access:
         for part in COMMITTING_PARTS:
             with connect_at_startup(self.of(part)) as connection, limiting_wait(connection), connection.transaction():
                 connection.execute(SET_CATALOG_PATH)  # Needed only behind a pooler.
-                connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
+                connection.execute(LIMIT_IDLE_TIME)
                 if part is Part.ADMIN:
                     require_current_schema(connection, self.prefix)
                 if needs_durability:

@@ -22,6 +22,7 @@ from postseal.database.pool import Part
 from postseal.database.transaction import (
     HAS_STANDBY,
     IDLE_IN_TRANSACTION_TIMEOUT,
+    LIMIT_IDLE_TIME,
     SEARCH_PATH,
     SET_SEARCH_PATH,
     WRITE_AHEAD,
@@ -359,6 +360,7 @@ def reset_role_settings(connection: psycopg.Connection, prefix: str, *, embedded
     """Remove and describe the settings of the service's roles. Anyone who had a role's password could store them."""
     logins = [f"{prefix}_{part}" for part in Part]
     with connection.transaction():
+        connection.execute(LIMIT_IDLE_TIME)
         before = set(connection.execute(ROLE_SETTINGS, [logins]))
         for role, database in {(role, database) for role, database, _ in before if database}:
             _execute(connection, "ALTER ROLE {} IN DATABASE {} RESET ALL", role, database)

@@ -89,6 +89,9 @@ SET_SESSION: LiteralString = """
 """
 REPEAT_SESSION: LiteralString = ", " + SET_SESSION.format(local="true")
 """A pooler may run each transaction in another session, which lacks the settings of `session.SET_UP`."""
+LIMIT_IDLE_TIME: LiteralString = f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'"
+"""Makes the server end the transaction of a frozen client. SET_BOUNDS includes this limit."""
+
 # The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
 # resets `synchronous_commit`, which another client of a pooler may have lowered. If it is then off, the transaction
 # turns it on, because a session that connected while it was off keeps that value after it is fixed.

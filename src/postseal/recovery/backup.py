@@ -46,7 +46,7 @@ from postseal.database.migrate import (
     schema_version,
 )
 from postseal.database.pool import Part, connect
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection, reporting_slow_commit
+from postseal.database.transaction import LIMIT_IDLE_TIME, CommitWitness, Connection, reporting_slow_commit
 from postseal.delivery.failover import begin_timeline
 from postseal.errors import ArchiveError
 from postseal.private_files import exists, sync_folder, write_private
@@ -285,7 +285,7 @@ def _lock_tables(connection: psycopg.Connection, tables: list[str]) -> None:
     A snapshot is not enough: COPY sees a table's current columns, and a table rewritten since the snapshot looks empty.
     """
     connection.execute(sql.SQL("SET LOCAL lock_timeout = {}; SET LOCAL statement_timeout = 0").format(LOCK_WAIT_MS))
-    connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
+    connection.execute(LIMIT_IDLE_TIME)
     for table in tables:
         try:
             connection.execute(sql.SQL("LOCK TABLE postseal.{} IN ACCESS SHARE MODE").format(sql.Identifier(table)))
@@ -308,7 +308,9 @@ def unfinished_folder(archive: Path) -> Generator[Path]:
             raise ArchiveError(f"Other accounts can write to {folder}. Remove it, or choose another folder.")
         # Another backup may have finished and renamed the folder since we opened it.
         if not (try_lock(lock) and exists(folder) and os.path.samestat(os.fstat(lock), folder.lstat())):
-            raise ArchiveError(f"Another backup is writing to {folder}. Wait until it ends.")
+            raise ArchiveError(
+                f"Another backup is writing to {folder}. Wait until it ends, or kill it if it is suspended."
+            )
         leftovers = sorted(folder.iterdir())  # of a killed backup
         if others := [file.name for file in leftovers if file.name != MANIFEST and not file.name.endswith(ROWS_SUFFIX)]:
             raise ArchiveError(f"{folder} holds {others[0]}, which does not belong to a backup. Move it away.")
@@ -317,7 +319,7 @@ def unfinished_folder(archive: Path) -> Generator[Path]:
         try:
             yield folder
         except BaseException:
-            shutil.rmtree(folder)
+            shutil.rmtree(folder, ignore_errors=True)
             raise
     finally:
         os.close(lock)
@@ -415,6 +417,7 @@ def restore(
     require_unused(access)
     with reporting_slow_commit():
         with connect_at_startup(access.owner) as connection, connection.transaction():
+            connection.execute(LIMIT_IDLE_TIME)
             connection.execute(f"CREATE SCHEMA IF NOT EXISTS {RESTORE_MARKER}")
             if not connection.execute(FIND_RESTORE_MARKER).rowcount:
                 raise ArchiveError(
