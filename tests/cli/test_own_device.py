@@ -300,7 +300,7 @@ sys.exit(code)""")
     assert '{"job":5}' in operator("command", "show", tenant, "apollo", first["command"]).text
     assert (second["kind"], second["text"]) == ("proposal-decision", "no job 5")
     assert re.fullmatch(rf"postseal: command {second['command']} of kind \S+ is rejected: unknown_job", refused)
-    assert failed.startswith(f"postseal: command {third['command']} failed and will be retried: ")
+    assert failed.startswith(f"postseal: command {third['command']} failed and may be retried: ")
     assert summary == "postseal: commands to be retried later: 1"
     assert "no program 'no-such-program'. Give its full path" in device("receive", "--exec", "no-such-program").why
 

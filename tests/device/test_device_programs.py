@@ -114,7 +114,7 @@ subprocess.Popen.wait = wait"""
     with receiving(home, "--timeout", "1", script=script, setup=setup) as process:
         errors = process.communicate(timeout=WAIT_LIMIT_S)[1]
     assert (process.returncode, "secret" in errors) == (1, False)
-    assert "will be retried: Command 'sh' timed out after 1 seconds" in errors
+    assert "may be retried: Command 'sh' timed out after 1 seconds" in errors
     until(lambda: has_ended(int(runs(home)[0])))
     plane.make_due()
     with receiving(home, script=script) as process:

@@ -142,7 +142,7 @@ class Dispatcher:
         try:
             result = Result(command.sequence, identity, digest, run_handler(handler, command))
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
-            log.exception("command %s failed and will be retried", command.id)
+            log.exception("command %s failed and may be retried", command.id)
             if isinstance(error, HomeUnusable | HandlerUnusable):
                 self.failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
             else:
