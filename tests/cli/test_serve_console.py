@@ -51,6 +51,14 @@ def test_login_needs_the_url_if_the_console_picks_its_port(on_database: Cli, mon
     assert on_database("console", "login").out.startswith("http://127.0.0.1:4711/sign-in#")
 
 
+def test_the_link_names_the_consoles_address_or_warns(on_database: Cli, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("POSTSEAL_CONSOLE_PORT", "4711")
+    monkeypatch.setenv("POSTSEAL_CONSOLE_HOST", "127.0.0.2")
+    assert on_database("console", "login").text.startswith("http://127.0.0.2:4711/")
+    monkeypatch.setenv("POSTSEAL_CONSOLE_HOST", "192.0.2.1")
+    assert "listens only on 192.0.2.1" in on_database("console", "login").err
+
+
 @pytest.mark.soak
 def test_the_service_saves_its_counters(access: Access):
     """The first save comes after ten seconds."""

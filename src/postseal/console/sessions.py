@@ -194,8 +194,16 @@ async def create_link(operator: Operator, request: NewLink) -> Link:
     token = LINK_PREFIX + secrets.token_urlsafe(32)
     await _insert(operator.connection, token, grant, is_link=True)
     await operator.audit("console.login", account=grant.account, readOnly=read_only, payloads=payloads)
-    host = "[::1]" if ":" in settings.console_host else "127.0.0.1"
-    return Link(f"{settings.console_url or f'http://{host}:{settings.console_port}'}/sign-in#{token}")
+    return Link(f"{settings.console_url or _find_loopback_url(operator)}/sign-in#{token}")
+
+
+def _find_loopback_url(operator: Operator) -> str:
+    """Return the console's URL without TLS, which works only at a loopback address."""
+    bound = operator.settings.console_host
+    host = bound if bound.startswith("127.") else "[::1]" if ":" in bound else "127.0.0.1"
+    if bound not in (host, "localhost", "::1", "::", "0.0.0.0"):  # noqa: S104 - nothing is bound here
+        operator.warnings.add(f"the console listens only on {bound}: use a tunnel for this link, or set `console_url`")
+    return f"http://{host}:{operator.settings.console_port}"
 
 
 class Ended(Result):
