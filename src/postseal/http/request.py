@@ -1,7 +1,6 @@
 """Reads a request: the client address, the relevant headers, and the body within limits of size, memory and time."""
 
 import asyncio
-import ipaddress
 import re
 import time
 from collections import Counter
@@ -9,7 +8,8 @@ from collections.abc import Callable, Iterable
 
 from starlette.types import Receive, Scope
 
-from postseal.errors import Reason, Refused, StartupError, Unavailable
+from postseal.delivery.push.addresses import read_networks
+from postseal.errors import Reason, Refused, Unavailable
 from postseal.limits import IpAddress, current_caller, parse_address, pause_if_busy, peer_key
 from postseal.registry.authentication import LIMIT_SETS, VerifiedIdentity, caller_key
 
@@ -33,10 +33,7 @@ class TrustedProxies:
     """Networks whose X-Forwarded-For header is trusted. Raises StartupError for an invalid CIDR."""
 
     def __init__(self, cidrs: Iterable[str]) -> None:
-        try:
-            self._networks = [ipaddress.ip_network(cidr) for cidr in cidrs]
-        except ValueError as error:
-            raise StartupError(f"setting trusted_proxies is not valid: {error}") from None
+        self._networks = read_networks("trusted_proxies", cidrs)
 
     def peer(self, socket_peer: str | None, forwarded: list[bytes]) -> str:
         """Return the rightmost X-Forwarded-For hop that is not a trusted proxy.

@@ -106,7 +106,7 @@ def test_cidr_settings() -> None:
         ip_network("fd00::/8"),
         ip_network("127.0.0.1/32"),
     )
-    for wrong in ("10.0.0.1/8", "example.net", ""):
+    for wrong in ("10.0.0.1/8", "example.net", "", "::ffff:127.0.0.1/128"):
         with pytest.raises(StartupError, match=r"\Aallowed_cidrs: .* Use CIDRs[^\n]*\Z"):
             read_networks("allowed_cidrs", [wrong])
 

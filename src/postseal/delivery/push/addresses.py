@@ -122,9 +122,14 @@ def _is_valid_host(host: str) -> bool:
 def read_networks(setting: str, cidrs: Iterable[str]) -> tuple[Network, ...]:
     """Parse the CIDRs of a setting. Raises StartupError."""
     try:
-        return tuple(map(ip_network, cidrs))
+        networks = tuple(map(ip_network, cidrs))
     except ValueError as error:
         raise StartupError(f"{setting}: {error}. Use CIDRs such as 10.20.0.0/16 or fd00::/8.") from None
+    for network in networks:  # Addresses are compared in their IPv4 form, so a mapped network would never match.
+        if isinstance(network, IPv6Network) and (mapped := network.network_address.ipv4_mapped):
+            ipv4 = f"{mapped}/{network.prefixlen - 96}"
+            raise StartupError(f"{setting}: a network is IPv4-mapped. Use CIDRs in their IPv4 form: {ipv4}.")
+    return networks
 
 
 def is_refused(address: Address, allowed: Sequence[Network] = (), denied: Sequence[Network] = ()) -> bool:
