@@ -163,13 +163,18 @@ WHERE tenant = %(tenant)s AND producer BETWEEN found.device AND found.device AND
   AND array_position(%(scope)s::text[], project) IS NOT NULL
 ORDER BY producer
 """
-# Restricts a query to the projects in `scope`.
+# Restricts a query to the projects in `scope`. Grouping first reads a device's streams once, not once per project.
+# A null among the projects makes `= ANY` null, so it matches every stream.
 FIND_PAGE: LiteralString = """
-SELECT DISTINCT found.device
-FROM ({query}) AS found (device, project)
-CROSS JOIN LATERAL ({own_streams}) AS s
-WHERE found.device > %(after)s AND s.project = coalesce(found.project, s.project)
-  AND (%(with_retired)s OR NOT s.retired)
+SELECT found.device
+FROM (
+    SELECT device, array_agg(project) AS projects FROM ({query}) AS matches (device, project)
+    WHERE device > %(after)s GROUP BY device ORDER BY device
+) AS found
+CROSS JOIN LATERAL (
+    SELECT FROM ({own_streams}) AS s
+    WHERE (s.project = ANY (found.projects)) IS NOT FALSE AND (%(with_retired)s OR NOT s.retired) LIMIT 1
+) AS visible
 ORDER BY found.device LIMIT %(limit)s
 """.replace("{own_streams}", OWN_STREAMS)
 FIND_AMONG: LiteralString = """

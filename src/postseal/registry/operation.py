@@ -215,8 +215,10 @@ Time = Annotated[
 
 ProjectId = Annotated[Id, doc("The project.")]
 ProjectFilter = Annotated[Id | None, doc("Only this project.")]
+MAX_PROJECTS = 1000
+"""The most projects that a tenant can have, so that one credential can name all of them."""
 ProjectIds = Annotated[
-    list[Id], Meta(min_length=1, max_length=1000), doc("The projects.", option="--project", metavar="PROJECT")
+    list[Id], Meta(min_length=1, max_length=MAX_PROJECTS), doc("The projects.", option="--project", metavar="PROJECT")
 ]
 DeviceId = Annotated[Id, doc("The device.")]
 DeviceFilter = Annotated[Id | None, doc("Only this device.")]

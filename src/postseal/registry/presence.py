@@ -69,10 +69,20 @@ WHERE p.tenant = a.tenant AND p.device = a.device AND (SELECT true FROM fences W
 # Changing a key is the remedy for a clone, so a key change clears `instances`, unless it is dated in the future.
 # The figures of a project that is no longer reported are erased, because they would keep its alerts firing.
 # A stall counts from `last_event_at`, so that time also advances while the events only wait for the next sync.
+# Without MATERIALIZED, a nested loop can repeat the filters for each of a device's up to 1,000 projects.
 WRITE_REPORT: LiteralString = """
 WITH allowed (projects) AS (
     SELECT %(own_projects)s::text[]
            || (SELECT left_projects FROM devices WHERE tenant = %(tenant)s AND device = %(device)s)
+), reported AS MATERIALIZED (
+    SELECT *, project = ANY (%(own_projects)s::text[]) AS is_member
+    FROM jsonb_to_recordset(%(outboxes)s::jsonb)
+         AS o (project text, waiting integer, oldest_age_s integer, rejected integer, blocked text, events jsonb,
+               awaits_sync boolean)
+    WHERE project = ANY ((TABLE allowed)::text[])
+), key_change AS MATERIALIZED (
+    SELECT coalesce(max(changed_at), '-infinity') AS changed_at FROM keys
+    WHERE tenant = %(tenant)s AND device = %(device)s AND changed_at <= clock_timestamp()
 ), unreported AS (
     UPDATE presence
     SET client_version = NULL, disk_free_bytes = NULL, waiting = NULL, rejected = NULL, rejected_events = DEFAULT,
@@ -81,26 +91,20 @@ WITH allowed (projects) AS (
       AND (waiting IS NOT NULL OR blocked IS NOT NULL) AND project = ANY ((TABLE allowed)::text[])
 )
 UPDATE presence p
-SET reported_at = now(), client_version = CASE WHEN m.is_member THEN %(version)s END,
-    disk_free_bytes = CASE WHEN m.is_member THEN %(disk)s::bigint END,
-    lost_events = CASE WHEN m.is_member THEN %(lost)s::integer END,
+SET reported_at = now(), client_version = CASE WHEN o.is_member THEN %(version)s END,
+    disk_free_bytes = CASE WHEN o.is_member THEN %(disk)s::bigint END,
+    lost_events = CASE WHEN o.is_member THEN %(lost)s::integer END,
     waiting = o.waiting, rejected = o.rejected, rejected_events = o.events, blocked = o.blocked,
     oldest_waiting_at = CASE WHEN o.waiting > 0 THEN now() - make_interval(secs => o.oldest_age_s) END,
     last_event_at = CASE WHEN o.awaits_sync THEN now() ELSE p.last_event_at END,
     instances = %(instance)s::text
                 || CASE WHEN p.reported_at > k.changed_at THEN (array_remove(p.instances, %(instance)s))[:31] END,
-    cloned_at = CASE WHEN NOT m.is_member THEN p.cloned_at
+    cloned_at = CASE WHEN NOT o.is_member THEN p.cloned_at
                      WHEN o.blocked = 'sequence_conflict'
                        OR (p.reported_at > k.changed_at AND %(instance)s = ANY (p.instances[2:]))
                      THEN now() ELSE p.cloned_at END
-FROM jsonb_to_recordset(%(outboxes)s::jsonb)
-     AS o (project text, waiting integer, oldest_age_s integer, rejected integer, blocked text, events jsonb,
-           awaits_sync boolean),
-     LATERAL (SELECT o.project = ANY (%(own_projects)s::text[]) AS is_member) AS m,
-     (SELECT coalesce(max(changed_at), '-infinity') AS changed_at FROM keys
-      WHERE tenant = %(tenant)s AND device = %(device)s AND changed_at <= clock_timestamp()) AS k
+FROM reported o, key_change k
 WHERE p.tenant = %(tenant)s AND p.device = %(device)s AND p.project = o.project
-  AND o.project = ANY ((TABLE allowed)::text[])
 """
 WRITE_FAULT: LiteralString = """
 UPDATE presence SET blocked = %(fault)s

@@ -10,7 +10,17 @@ from msgspec import field
 from psycopg.errors import LockNotAvailable, QueryCanceled
 
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import Document, Id, Operator, ProjectIds, Request, Result, doc, operation
+from postseal.registry.operation import (
+    MAX_PROJECTS,
+    Document,
+    Id,
+    Operator,
+    ProjectIds,
+    Request,
+    Result,
+    doc,
+    operation,
+)
 
 
 class NewTenant(Request):
@@ -80,11 +90,13 @@ INSERT INTO feeds (tenant, project, head) SELECT tenant, project, 0 FROM created
 
 @operation("POST", command="project create TENANT PROJECT", show="project {project} of tenant {tenant} created")
 async def create_project(operator: Operator, request: NewProject) -> None:
-    """Create a project."""
+    """Create a project. A tenant can have 1,000."""
     if not await operator.execute(INSERT_PROJECT, request):
         raise AdminError(
             Reason.CONFLICT, f"tenant {operator.tenant!r} has a project {request.name!r} already: choose another name"
         )
+    if await operator.execute("SELECT FROM projects WHERE tenant = %(tenant)s") > MAX_PROJECTS:
+        raise AdminError(Reason.CONFLICT, f"tenant {operator.tenant!r} has {MAX_PROJECTS} projects: use another tenant")
     await operator.audit("project.create", request.name)
 
 
