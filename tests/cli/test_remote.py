@@ -105,7 +105,7 @@ def test_remote_warnings_equal_local_warnings(
         assert ran.code == 0
         errors.append(ran.err)
     assert errors[0] == errors[1]
-    assert re.fullmatch("postseal: warning: device 'd2' cannot recover an expired credential .*\n", errors[0])
+    assert re.fullmatch("postseal: warning: if device 'd2' .* stops now: .* cannot recover an expired .*\n", errors[0])
 
 
 def test_only_the_database_shows_the_audit_log_of_the_platform(

@@ -178,7 +178,10 @@ class KeyStore:
                 raise ValueError("wrong key id")
             return self._cache.setdefault(keyid, key)
         except NotPrivate as error:
-            advice = "Once the file is private, `postseal device rotate-key` replaces the key. It needs no new code."
+            advice = (
+                "Once the file is private, `postseal device rotate-key` replaces the key. It needs no new code. "
+                "If others have read the file, sync afterwards and ask an operator to revoke the old key."
+            )
             raise KeyUnreadable(f"the private key {source} is not used: {error}", advice) from None
         except OSError as error:
             reraise_interrupt(error)

@@ -480,12 +480,13 @@ async def _warn_if_unrecoverable(operator: Operator, device: str) -> None:
     newest, *older = await operator.fetch(str, LIST_STATES, device=device)
     if newest == KeyState.ACTIVE:
         return
+    enrol = "enrol it again with `postseal device invite --add-key`"
+    stops = f"if device {device!r} uses its newest key, it stops now: {enrol}"
     if KeyState.ACTIVE in older:
         advice = "run `postseal device rotate-key` on the device"
-        operator.warnings.add(f"device {device!r} cannot recover an expired credential until you {advice}")
+        operator.warnings.add(f"{stops}. With an older key, it cannot recover an expired credential until you {advice}")
     elif KeyState.RETIRING in older:
-        advice = "enrol it again with `postseal device invite --add-key`"
-        operator.warnings.add(f"device {device!r} has no active key, and stops when the overlap ends: {advice}")
+        operator.warnings.add(f"{stops}. The device has no active key, so it stops at the latest when the overlap ends")
 
 
 class RemovalBlocker(Result):
