@@ -120,6 +120,19 @@ def test_backup_times_out_on_a_locked_table(access: Access, archive: Path, monke
     assert list(archive.parent.iterdir()) == []
 
 
+def test_a_backup_waits_for_a_table_in_short_statements(access: Access, archive: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a backup that froze during one long wait kept its other locks for over a minute."""
+    monkeypatch.setattr("postseal.recovery.cells.LOCK_WAIT_MS", 200)
+    waiting = "SELECT waitstart FROM pg_locks WHERE relation = 'queue'::regclass AND waitstart IS NOT NULL"
+    waiting += " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
+    starts = set[object]()
+    with ThreadPoolExecutor(1) as thread, as_owner(access) as owner, owner.transaction():
+        owner.execute("LOCK TABLE queue")
+        running = thread.submit(back_up, access, archive)
+        until(lambda: starts.update(owner.execute(waiting)) or len(starts) > 1)
+    assert running.result().rows["queue"] == 0
+
+
 @pytest.mark.parametrize("also", [b"", b"CREATE TABLE added (); ALTER TABLE added OWNER TO postseal_owner"])
 def test_a_backup_sees_all_of_a_migration_that_it_waited_for(access: Access, archive: Path, also: bytes):
     """A rewritten table looks empty to a snapshot that was taken before the table was locked."""

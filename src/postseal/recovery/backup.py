@@ -17,6 +17,7 @@ import os
 import re
 import shutil
 import stat
+import time
 import zlib
 from collections.abc import Callable, Container, Generator, Iterable
 from contextlib import ExitStack, contextmanager, suppress
@@ -51,6 +52,7 @@ from postseal.delivery.failover import begin_timeline
 from postseal.errors import ArchiveError
 from postseal.private_files import exists, sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
+from postseal.recovery import cells
 from postseal.recovery.cells import allow_long_work, skip_stream_ids
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
 from postseal.recovery.verify import Report, accept_read_only, run_checks
@@ -280,17 +282,25 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
 
 
 def _lock_tables(connection: psycopg.Connection, tables: list[str]) -> None:
-    """Keep migrations from changing the tables. Uses only SET and LOCK, which take no snapshot.
+    """Keep migrations from changing the tables. Uses only SET, SAVEPOINT and LOCK, which take no snapshot.
 
     A snapshot is not enough: COPY sees a table's current columns, and a table rewritten since the snapshot looks empty.
     """
-    connection.execute(sql.SQL("SET LOCAL lock_timeout = {}; SET LOCAL statement_timeout = 0").format(LOCK_WAIT_MS))
+    # The server does not notice a frozen client while a statement waits, so the client repeats short waits.
+    wait_ms, deadline_s = min(cells.LOCK_WAIT_MS, LOCK_WAIT_MS), time.monotonic() + LOCK_WAIT_MS / 1000
+    connection.execute(sql.SQL("SET LOCAL lock_timeout = {}; SET LOCAL statement_timeout = 0").format(wait_ms))
     connection.execute(LIMIT_IDLE_TIME)
     for table in tables:
-        try:
-            connection.execute(sql.SQL("LOCK TABLE postseal.{} IN ACCESS SHARE MODE").format(sql.Identifier(table)))
-        except (errors.LockNotAvailable, errors.DeadlockDetected, errors.UndefinedTable):
-            raise ArchiveError(f"The table {table} is locked, probably by a migration. Try again later.") from None
+        lock = sql.SQL("LOCK TABLE postseal.{} IN ACCESS SHARE MODE").format(sql.Identifier(table))
+        while True:
+            try:
+                with connection.transaction():
+                    connection.execute(lock)
+                break
+            except (errors.LockNotAvailable, errors.DeadlockDetected, errors.UndefinedTable) as error:
+                if not isinstance(error, errors.LockNotAvailable) or time.monotonic() >= deadline_s:
+                    problem = f"The table {table} is locked, probably by a migration. Try again later."
+                    raise ArchiveError(problem) from None
 
 
 @contextmanager
