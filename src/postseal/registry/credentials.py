@@ -22,7 +22,6 @@ from postseal.registry.operation import (
     Id,
     Limit,
     Operator,
-    ProjectFilter,
     ProjectIds,
     Request,
     Result,
@@ -308,7 +307,7 @@ class CredentialFilter(Request):
     """The credentials to revoke."""
 
     role: Annotated[Role | None, doc("Only this role.")] = None
-    project: ProjectFilter = None
+    project: Annotated[Id | None, doc("Only credentials that have this project. They lose all their projects.")] = None
     device: DeviceFilter = None
 
 
@@ -347,7 +346,7 @@ ORDER BY created_at DESC, credential_id DESC LIMIT %(limit)s
     atomic=False,
     resumable=True,
     command="credential revoke TENANT --all",
-    confirm="Revoke all matching credentials of tenant {tenant}?",
+    confirm="Revoke all matching credentials of tenant {tenant}? Each stops working in all of its projects.",
     show="{revoked} revoked",
 )
 async def revoke_credentials(operator: Operator, request: CredentialFilter) -> Revoked:

@@ -272,7 +272,7 @@ ORDER BY device, expires_at_ms FETCH FIRST (%(limit)s) ROWS WITH TIES
 
 @operation("GET", "/v1/admin/invitations", checks_projects=True, command="device invitations TENANT")
 async def list_invitations(operator: Operator, request: InvitationQuery) -> InvitationList:
-    """List the invitations that can still be used."""
+    """List the invitations that can still be used. An invitation is hidden if you lack one of its projects."""
     items = await operator.fetch(OpenInvitation, LIST_INVITATIONS, request)
     cursor = f"{items[-1].device}:{items[-1].expires_at_ms}" if len(items) >= request.limit else None
     return InvitationList(items, cursor)

@@ -140,7 +140,7 @@ ORDER BY fleet LIMIT %(limit)s
 
 @operation("GET", PATH, checks_projects=True, command="fleet-code list TENANT")
 async def list_fleet_codes(operator: Operator, request: FleetCodeQuery) -> FleetCodeList:
-    """List fleet codes with the number of devices that they have enrolled."""
+    """List fleet codes with their number of devices. A code is hidden if you lack one of its projects."""
     items = await operator.fetch(FleetCode, LIST, request)
     return FleetCodeList(items, items[-1].fleet if len(items) == request.limit else None)
 
