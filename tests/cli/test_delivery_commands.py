@@ -42,7 +42,7 @@ def test_local_and_remote_commands_agree(
             assert "either" in run(*send).err
             assert run(*send, "--all").document["devices"] == 0
             sent = run(*send, "--device", "nobody")
-            assert "no such devices, so they get no command: nobody" in sent.err
+            assert "unknown devices get no command, including nobody" in sent.err
             shown = run("broadcast", "show", "acme", "apollo", json.loads(sent.out)["broadcast"]).text
             assert "destination_unknown" in shown
             assert "proposal-decision" in shown
@@ -129,3 +129,31 @@ def test_a_paused_tenant_is_not_counted_and_is_named_once(
         ran = on_database("dead-letter", "dismiss", "--all")
         assert (ran.out, ran.err.count("'acme' was skipped")) == (f"{dismissed} dismissed\n", 1)
     assert questions == ["Dismiss 2 dead letters in all projects of all tenants?"]
+
+
+def test_lists_of_intents_and_broadcasts_continue_on_the_next_page(on_database: Cli, access: Access):
+    """Regression: both lists ended silently at their limit."""
+    new_destination(access)
+    with as_owner(access) as owner:
+        owner.execute("""
+            INSERT INTO broadcasts (tenant, project, broadcast, idempotency_key, content_hash, data_hash, account)
+            SELECT 'acme', 'apollo', gen_random_uuid(), n, '', '', 'test' FROM generate_series(1, 3) AS n""")
+    for _ in range(3):
+        insert_intent(access, created_at="2026-01-01 00:00:00.000001Z")
+    for noun in ("intent", "broadcast"):
+        command = (noun, "list", "acme", "apollo", "--json")
+        first = on_database(*command, "--limit", 2).document
+        second = on_database(*command, "--after", first["next"]).document
+        assert (len(second["items"]), second["next"]) == (1, None)
+        assert first["items"] + second["items"] == on_database(*command).document["items"]
+
+
+def test_cancelling_deliveries_warns_of_the_intents_behind_them(on_database: Cli, access: Access):
+    """Regression: the relay signed the intents into the freed room, and the receiver got them."""
+    for name in ("orders", "other"):
+        new_destination(access, name)
+    insert_intent(access, code="destination_full", tries=1)
+    cancel = ("delivery", "cancel", "acme", "apollo", "--all", "--destination")
+    assert on_database(*cancel, "other", "--yes").text == "0 cancelled\n"
+    assert "postseal intent cancel" in on_database(*cancel, "orders").err
+    assert "postseal intent cancel" in on_database(*cancel, "orders", "--yes").err

@@ -311,7 +311,7 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         operator.charge_copies,
     )
     if accepted.unknown:
-        operator.warnings.add(f"the project has no such devices, so they get no command: {', '.join(accepted.unknown)}")
+        operator.warnings.add(f"unknown devices get no command, including {', '.join(accepted.unknown)}")
     return accepted
 
 
@@ -320,6 +320,7 @@ class BroadcastQuery(Request):
 
     project: ProjectId
     limit: Limit = DEFAULT_LIMIT
+    after: Annotated[Uuid | None, doc("The `next` of the previous page.", metavar="NEXT")] = None
 
 
 class BroadcastItem(Result):
@@ -337,21 +338,27 @@ class BroadcastList(Result):
     """Broadcasts, newest first."""
 
     items: list[BroadcastItem]
+    next: str | None
 
 
 LIST: LiteralString = """
 SELECT broadcast, kind, idempotency_key, created_at, devices, coalesce(q.count, 0) AS waiting
 FROM broadcasts
 LEFT JOIN (SELECT number, count(*) FROM broadcast_queue WHERE tenant = %(tenant)s GROUP BY number) AS q USING (number)
-WHERE tenant = %(tenant)s AND project = %(project)s ORDER BY number DESC LIMIT %(limit)s
+WHERE tenant = %(tenant)s AND project = %(project)s AND (%(before)s::bigint IS NULL OR number < %(before)s)
+ORDER BY number DESC LIMIT %(limit)s
 """
 COLUMNS: Final = ("broadcast", "kind", "idempotencyKey", "createdAtMs", "devices", "waiting")
 
 
-@operation("GET", PATH, command="broadcast list TENANT PROJECT", columns=COLUMNS)
+@operation("GET", PATH, command="broadcast list TENANT PROJECT", paged=True, columns=COLUMNS)
 async def list_broadcasts(operator: Operator, request: BroadcastQuery) -> BroadcastList:
     """List the newest broadcasts."""
-    return BroadcastList(await operator.fetch(BroadcastItem, LIST, request))
+    before = None
+    if request.after:
+        before, *_ = await _find(operator.connection, operator.tenant, request.project, request.after)
+    items = await operator.fetch(BroadcastItem, LIST, request, before=before)
+    return BroadcastList(items, items[-1].broadcast if len(items) == request.limit else None)
 
 
 class OneBroadcast(Request):

@@ -549,7 +549,7 @@ SELECT FROM alert_feeds WHERE tenant = %(tenant)s AND project = %(project)s AND 
     command="destination delete TENANT PROJECT DESTINATION...",
     preview=list_destinations,
     confirm="Delete destination {destination} with {items[0][pending]} pending deliveries, "
-    "any that arrive later, its intents and its dead letters?",
+    "any that arrive later, its unsigned intents and broadcast commands, and its dead letters?",
     show="destination {destination} is deleted",
 )
 async def delete_destination(operator: Operator, request: DestinationName) -> None:

@@ -3,7 +3,7 @@
 from typing import Annotated, LiteralString
 from uuid import UUID
 
-from msgspec import Struct
+from msgspec import Meta, Struct, structs
 
 from postseal.database.transaction import execute_indexed
 from postseal.delivery import pending
@@ -25,6 +25,9 @@ SELECT i.tenant, i.delivery, i.project, i.destination, i.idempotency_key, i.crea
 FROM intents i WHERE
 """
 SHOW_INTENT: LiteralString = INTENT + "i.tenant = %(tenant)s AND i.delivery = %(delivery)s"
+
+Cursor = Annotated[str, Meta(pattern=r"^[0-9]{1,18}:[0-9a-f]{32}\Z", max_length=51)]
+"""The time of creation in microseconds, and the id."""
 
 
 class UnsignedIntent(Result):
@@ -55,12 +58,18 @@ class IntentQuery(IntentFilter):
     """The oldest matching intents."""
 
     limit: Limit = DEFAULT_LIMIT
+    after: Annotated[Cursor | None, doc("The `next` of the previous page.", metavar="NEXT")] = None
 
 
 class IntentList(Result):
     """Unsigned intents, oldest first."""
 
     items: list[UnsignedIntent]
+    next: str | None
+
+
+class _ListedIntent(UnsignedIntent):
+    created_us: int
 
 
 class CancelledIntents(Result):
@@ -82,10 +91,12 @@ _CHOSEN: LiteralString = """
     AND (%(destination)s::text IS NULL OR i.destination = %(destination)s)
     AND (%(code)s::text IS NULL OR i.code = %(code)s)
 """
-LIST_INTENTS: LiteralString = f"""{INTENT} {_CHOSEN}
-    AND i.tenant <> ALL (%(fenced)s::text[])
-ORDER BY i.created_at, i.delivery LIMIT %(limit)s
-"""
+LIST_INTENTS: LiteralString = """
+SELECT * FROM (SELECT *, (extract(epoch FROM created_at) * 1000000)::bigint AS created_us FROM ({chosen}) AS i) AS i
+WHERE tenant <> ALL (%(fenced)s::text[])
+  AND (%(after_us)s::bigint IS NULL OR (created_us, delivery) > (%(after_us)s, %(after_id)s::uuid))
+ORDER BY created_at, delivery LIMIT %(limit)s
+""".replace("{chosen}", INTENT + _CHOSEN)
 COUNT_INTENTS: LiteralString = """
 SELECT i.tenant, i.project, count(*), max(i.number) AS newest
 FROM intents i WHERE {chosen} GROUP BY i.tenant, i.project ORDER BY 1, 2
@@ -114,8 +125,11 @@ CANCEL_INTENTS: LiteralString = "DELETE FROM intents WHERE tenant = %s AND deliv
 async def list_intents(operator: Operator, request: IntentQuery) -> IntentList:
     """List unsigned intents, oldest first. Intents without `dueAt` are abandoned, or wait for an earlier intent."""
     scope = Scope.of(operator, request.project, request.destination)
-    fenced = await operator.find_fenced()
-    return IntentList(await operator.fetch(UnsignedIntent, LIST_INTENTS, request, **scope.parameters(), fenced=fenced))
+    after_us, after_id = request.after.split(":") if request.after else (None, None)
+    values = scope.parameters() | {"fenced": await operator.find_fenced(), "after_us": after_us, "after_id": after_id}
+    rows = await operator.fetch(_ListedIntent, LIST_INTENTS, request, **values)
+    cursor = f"{rows[-1].created_us}:{UUID(rows[-1].delivery).hex}" if len(rows) == request.limit else None
+    return IntentList([UnsignedIntent(*structs.astuple(row)[:-1]) for row in rows], cursor)
 
 
 async def _count_by_project(operator: Operator, request: IntentFilter) -> list[_ProjectCount]:

@@ -142,6 +142,22 @@ SELECT count(*) FROM (
 """.replace("{scope}", IN_SCOPE)
 
 
+FIND_INTENT_WITHOUT_ROOM: LiteralString = """
+SELECT FROM intents
+WHERE code = 'destination_full' AND tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
+  AND (%(projects)s::text[] IS NULL OR project = ANY (%(projects)s))
+  AND (%(destination)s::text IS NULL OR destination = %(destination)s)
+LIMIT 1
+"""
+
+
+async def _warn_of_intents(operator: Operator, request: PendingDeliveries) -> None:
+    scope = Scope.of(operator, request.project, request.destination)
+    if await operator.execute(FIND_INTENT_WITHOUT_ROOM, **scope.parameters()):
+        advice = "to stop them, run `postseal intent cancel`, and cancel the deliveries after that"
+        operator.warnings.add(f"intents wait for room, and will take the place of cancelled deliveries: {advice}")
+
+
 @operation("GET", *admin_paths("deliveries/count"), checks_projects=True, counts_matches=True)
 async def count_pending(operator: Operator, request: PendingDeliveries) -> MatchCount:
     """Count deliveries that are pending or in flight, including the unsigned commands of broadcasts."""
@@ -149,6 +165,7 @@ async def count_pending(operator: Operator, request: PendingDeliveries) -> Match
     await scope.require_destination(operator.connection)
     fenced = await operator.find_fenced()
     [count] = await operator.fetch(MatchCount, COUNT, request, **scope.parameters(), most=MAX_COUNTED, fenced=fenced)
+    await _warn_of_intents(operator, request)
     return count
 
 
@@ -444,6 +461,7 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
         streams, has_more = await broadcast_queue.cancel_for_destinations(connection, tenant, locked)
         return Step(len(streams), None, 0, streams), spans if has_more else spans[len(locked) :]
 
+    await operator.transact(_warn_of_intents, request)
     # The commands of broadcasts come first, so that the second pass finds any that are signed meanwhile.
     steps: list[Step] = []
     if request.code is None:
