@@ -1,5 +1,6 @@
 """Retiring a device, which ends its streams and cancels its commands (protocol section 8)."""
 
+from itertools import accumulate
 from typing import Final, LiteralString
 
 from msgspec import Struct
@@ -10,8 +11,9 @@ from postseal.errors import AdminError, Reason
 from postseal.registry import feed
 from postseal.registry.devices import DeviceName, lock_with_streams
 from postseal.registry.operation import Operator, operation
-from postseal.registry.streams import COLUMNS, FIND_RECENT_ROLLBACK, RECENT_ROLLBACK, stream_of
+from postseal.registry.streams import COLUMNS, FIND_RECENT_ROLLBACK, RECENT_ROLLBACK, Stream, stream_of
 
+MAX_GAPS: Final = 2_500  # per transaction, unless one stream has more
 ROLLBACK_WARNING: Final = (
     f"{RECENT_ROLLBACK}, and a retired device cannot resend them. To recover them, run "
     "`postseal device sync` on the device, then enrol it under a new name if events stay pending"
@@ -37,6 +39,7 @@ DISABLE_DESTINATION: LiteralString = """
 UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = 'retired'
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
+RETIRE_STREAM: LiteralString = "UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND stream = %(stream)s"
 RETIRE: LiteralString = """
 WITH retired AS (UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s)
 UPDATE devices SET retired_at = clock_timestamp() WHERE tenant = %(tenant)s AND device = %(device)s
@@ -66,7 +69,9 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     id cannot be reused. Its credential stays valid, so duplicates are still acknowledged. Events that wait behind a gap
     enter the feed. An interrupted call can be repeated.
     """
-    has_changed, destinations = await operator.transact(_retire, request)
+    while (retired := await operator.transact(_retire, request)) is None:
+        pass
+    has_changed, destinations = retired
     # Nothing enters a retired device's queue. A long queue must not delay the retirement, so it has its own batches.
     for destination in destinations:
         after = 0
@@ -83,12 +88,23 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
         operator.warnings.add(ROLLBACK_WARNING)
 
 
-async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_Destination]]:
-    """Retire the device unless it is retired. Returns whether it was active, and its destinations."""
+async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_Destination]] | None:
+    """Retire the device unless it is retired. Returns whether it was active, and its destinations.
+
+    If the device has too many gaps for one transaction, this retires only some of its streams and returns None.
+    """
     device = request.device
     is_active = not (await lock_with_streams(operator, device)).retired
     rows = await operator.connection.execute(COLUMNS + "WHERE tenant = %s AND producer = %s", (operator.tenant, device))
     streams = [stream_of(row) async for row in rows]
+    with_gaps = [stream for stream in streams if stream.cursor.gap_count and not stream.retired]
+    totals = accumulate(stream.cursor.gap_count for stream in with_gaps)
+    if (count := max(1, sum(total <= MAX_GAPS for total in totals))) < len(with_gaps):
+        for stream in with_gaps[:count]:
+            await operator.execute(RETIRE_STREAM, stream=stream.key.stream)
+            await operator.audit("stream.retire", stream.project, device=device)
+        await _release_events(operator, with_gaps[:count])
+        return None
     projects = [stream.project for stream in streams]
     destinations = await operator.fetch(_Destination, LOCK_DESTINATIONS, request, projects=projects)
     if is_active:
@@ -97,10 +113,15 @@ async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_
         for destination in destinations:
             await operator.execute(DISABLE_DESTINATION, stream=destination.stream)
             await operator.audit("destination.disable", destination.project, destination=device, reason="retired")
-        waiting = [each for stream in streams for each in stream.feed_ranges(stream.cursor.highest)]
-        await operator.lock_credential()
-        await feed.append(operator.connection, waiting)
+        await _release_events(operator, with_gaps)
     return is_active, destinations
+
+
+async def _release_events(operator: Operator, streams: list[Stream]) -> None:
+    """Append the events behind the streams' gaps to the feed. This must be the transaction's last statement."""
+    waiting = [each for stream in streams for each in stream.feed_ranges(stream.cursor.highest)]
+    await operator.lock_credential()
+    await feed.append(operator.connection, waiting)
 
 
 async def _cancel_batch(operator: Operator, request: DeviceName, destination: _Destination, after: int) -> int | None:
