@@ -462,7 +462,8 @@ def test_large_data_and_long_lists_reach_the_operation(local: Cli, remote: Cli, 
     large = (*send[:-1], json.dumps({"text": "x" * 200_000}))
     assert remote(*large).why == local(*large).why
     devices = [f"--device={number:063}" for number in range(10_000)]
-    assert remote("broadcast", "send", tenant, project, kind, data, *devices, "--json").document["devices"] == 10_000
+    sent = json.loads(remote("broadcast", "send", tenant, project, kind, data, *devices, "--json").out)
+    assert (sent["devices"], len(sent["unknown"])) == (10_000, 20)
     invite = ("device", "invite", tenant, "d2", *(f"--project={number:063}" for number in range(1_000)))
     assert "bytes" not in remote(*invite).why
 

@@ -1,13 +1,20 @@
 """A tenant and a device with the largest number of projects."""
 
+from typing import Any
+
 import pytest
 
-from fleet import as_owner, enrol
+from fleet import as_owner, enrol, issue
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.errors import AdminError
+from postseal.delivery.retirement import retire_device
+from postseal.errors import AdminError, Unavailable
 from postseal.fleet.health import DeviceQuery, DeviceStatus, list_devices
+from postseal.registry import feed
 from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.credentials import list_credentials
+from postseal.registry.devices import DeviceName
+from postseal.registry.keys import list_keys
 from postseal.registry.operation import MAX_PROJECTS, Operator
 from postseal.registry.presence import Presence
 from postseal.registry.tenants import NewProject, create_project
@@ -52,3 +59,44 @@ async def test_a_device_in_all_projects_can_report(access: Access):
 async def test_a_tenant_gets_no_more_projects_than_a_credential_can_name(operator: Operator):
     with pytest.raises(AdminError, match="has 1000 projects"):
         await create_project(operator, NewProject("another"))
+
+
+@pytest.mark.parametrize(
+    ("operation", "sizes"), [(list_devices, [1, 1]), (list_keys, [1, 1]), (list_credentials, [2, 1])]
+)
+async def test_a_page_ends_early_if_its_items_have_many_projects(
+    operator: Operator, access: Access, monkeypatch: pytest.MonkeyPatch, operation: Any, sizes: list[int]
+):
+    """Regression: a full page timed out, or kept the event loop from other tenants for seconds."""
+    for module in ("devices", "credentials"):
+        monkeypatch.setattr(f"postseal.registry.{module}.MAX_PAGE_PROJECTS", MAX_PROJECTS)
+    issue(access, "acme", None, PROJECTS, "operator")
+    enrol(access, "sensor", project=PROJECTS[0])
+    first = await operation(operator, operation.request_type())
+    second = await operation(operator, operation.request_type(after=first.next))
+    assert ([len(first.items), len(second.items)], second.next) == (sizes, None)
+
+
+async def test_a_device_with_many_gaps_is_retired_in_steps_that_can_be_repeated(
+    operator: Operator, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: one transaction appended all ranges. It timed out, and stopped the event loop for seconds."""
+    append, sizes = feed.append, list[int]()
+
+    async def fail_once(connection: Any, ranges: list[feed.FeedRange]) -> None:
+        sizes.append(len(ranges))
+        await append(connection, ranges)
+        if len(sizes) == 2:
+            raise Unavailable("the connection is lost")
+
+    monkeypatch.setattr(feed, "append", fail_once)
+    with as_owner(access) as owner:
+        even = bytes([0b10101010] * 128)
+        owner.execute("UPDATE streams SET highest = 1024, above = %s WHERE project < %s", [even, PROJECTS[10]])
+        with pytest.raises(Unavailable):
+            await retire_device(operator, DeviceName("gateway"))
+        assert owner.execute("SELECT retired_at FROM devices").fetchall() == [(None,)]
+        await retire_device(operator, DeviceName("gateway"))
+        assert sizes == [4096, 4096, 4096, 2048]
+        assert owner.execute("SELECT head FROM feeds WHERE head > 0").fetchall() == [(1024,)] * 10
+        assert owner.execute("SELECT DISTINCT retired FROM streams").fetchall() == [(True,)]

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, LiteralString
 from msgspec import Meta
 
 from postseal.database.transaction import SET_PLANS
-from postseal.registry.devices import DeviceName, require_visible
+from postseal.registry.devices import DeviceName, limit_page, require_visible
 from postseal.registry.enrolment import FIND_RECOVERABLE
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
@@ -357,7 +357,9 @@ async def list_devices(operator: Operator, request: DeviceQuery) -> DeviceList:
     for query in QUERIES[request.status] if request.status else (EVERY_DEVICE,):
         found += await operator.fetch(str, FIND_PAGE.replace("{query}", query), request, **values)
     names = sorted(set(found))[: request.limit]
-    return DeviceList(await _describe(operator, scope, names), names[-1] if len(names) == request.limit else None)
+    limit = await limit_page(operator, names, request.limit)
+    del names[limit:]
+    return DeviceList(await _describe(operator, scope, names), names[-1] if len(names) == limit else None)
 
 
 def _with_readable_loss(device: Document) -> Document:

@@ -109,6 +109,23 @@ async def lock_with_streams(operator: Operator, device: str) -> StoredDevice:
     return found
 
 
+MAX_PAGE_PROJECTS = 5_000
+"""A page ends early once its items have this many projects together."""
+FIND_PAGE_END: LiteralString = """
+SELECT ordinal FROM unnest(%(devices)s::text[]) WITH ORDINALITY AS listed (device, ordinal)
+CROSS JOIN LATERAL (
+    SELECT FROM streams WHERE tenant = %(tenant)s AND producer BETWEEN device AND device AND length(producer) > 0
+    ORDER BY producer
+) AS own
+ORDER BY ordinal OFFSET %(max_projects)s - 1 LIMIT 1
+"""
+
+
+async def limit_page(operator: Operator, devices: list[str], limit: int) -> int:
+    """Lower a page's `limit` if the devices of its items have many projects. A list reads a row for each of them."""
+    return min([limit, *await operator.fetch(int, FIND_PAGE_END, devices=devices, max_projects=MAX_PAGE_PROJECTS)])
+
+
 def _not_found(tenant: str, device: str, advice: str = "") -> AdminError:
     advice = advice or "see `postseal device list`"
     return AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no device {device!r}: {advice}")

@@ -253,6 +253,8 @@ async def list_keys(operator: Operator, request: KeysQuery) -> DeviceKeyList:
     keys = await select(
         connection, LIST, tenant, projects=projects, device=request.device, after=request.after, limit=request.limit
     )
+    limit = await devices.limit_page(operator, [key.device or "" for key in keys], request.limit)
+    del keys[limit:]
     uses = await _read_uses(operator, keys)
     on_hold = await is_on_hold(connection, tenant) and await operator.covers_tenant()
     items = [
@@ -263,7 +265,7 @@ async def list_keys(operator: Operator, request: KeysQuery) -> DeviceKeyList:
         )
         for key in keys
     ]
-    return DeviceKeyList(items, items[-1].keyid if len(items) == request.limit else None)
+    return DeviceKeyList(items, items[-1].keyid if len(items) == limit else None)
 
 
 def _parse_hours(text: str) -> int:
