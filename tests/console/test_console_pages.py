@@ -238,6 +238,15 @@ def test_an_intent_says_why_it_waits(site: ConsoleSite, bare: Tenant):
     assert "Waiting for a worker to sign it." in visitor.get(path).text
 
 
+def test_intents_continue_on_the_next_page(site: ConsoleSite, bare: Tenant, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.console.deliveries.PAGE_ROWS", 1)
+    for key in ("intent:1", "intent:2"):
+        insert_intent(site.access, tenant=bare.name, idempotency_key=key)
+    visitor = site.sign_in()
+    [path] = visitor.get(bare.base + "deliveries?state=unsigned").find(r'rel="next" href="([^"]+)"')
+    assert visitor.get(path).find(r"<code>(intent:\d)") == ["intent:2"]
+
+
 def test_an_event_that_is_archived_during_the_read_is_left_out(
     site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ):
@@ -475,8 +484,14 @@ def test_a_key_folder_that_cannot_be_written_is_named(site: ConsoleSite, tenant:
     assert (reply.status, str(folder) in reply.text, "signing_keys_dir" in reply.text) == (409, True, True)
 
 
-def test_a_device_shows_its_newest_keys(site: ConsoleSite, bare: Tenant):
+@pytest.mark.parametrize(("projects", "shown"), [(1, visit.PAGE_ROWS), (500, 10)])
+def test_a_device_shows_its_newest_keys(site: ConsoleSite, bare: Tenant, projects: int, shown: int):
     """The page showed the oldest 100 keys, which left out the active key."""
+    with as_owner(site.access) as owner:
+        join = """
+            WITH added AS (INSERT INTO projects SELECT %s, 'p' || generate_series(2, %s) RETURNING tenant, project)
+            INSERT INTO streams (tenant, project, producer) SELECT *, 'pump' FROM added"""
+        owner.execute(join, [bare.name, projects])
     bare.sql(
         "INSERT INTO keys (tenant, keyid, device, public_key, state, registered_at)"
         " SELECT %s, lpad(n::text, 42, '0') || 'A', 'pump', sha256(n::text::bytea), 'revoked', 'epoch'"
@@ -484,7 +499,7 @@ def test_a_device_shows_its_newest_keys(site: ConsoleSite, bare: Tenant):
     )
     page = site.sign_in().get(bare.base + "devices/pump")
     keyids = page.find(r'<code class="wrap">([\w-]{43})<')
-    assert (keyids[0], len(keyids)) == (bare.pump.keyid, visit.PAGE_ROWS)
+    assert (keyids[0], len(keyids)) == (bare.pump.keyid, shown)
     assert page.find(r'href="([^"]+)">View all') == [bare.base + "audit/keys?device=pump"]
 
 

@@ -15,7 +15,7 @@ from postseal.console.visit import NONE, PAGE_ROWS, Page, Visit
 from postseal.database.pool import Connection
 from postseal.delivery.commands import OneCommand, show_command
 from postseal.delivery.deliveries import DeliveryDetails, TenantDelivery, show_delivery
-from postseal.delivery.intents import list_intents
+from postseal.delivery.intents import Cursor, IntentQuery, list_intents
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError
 from postseal.feed.events import read_stored
@@ -38,6 +38,8 @@ class DeliveryQuery(Request):
     search: Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=128)] | None = None
     """A delivery's id or its idempotency key."""
     before: Annotated[str, Meta(pattern=r"^[0-9]{1,16}(:[0-9]{1,16}){2}\Z")] = START
+    after: Cursor | None = None
+    """The cursor of unsigned intents, which are listed oldest first."""
 
 
 class DeliveryRow(Struct):
@@ -212,8 +214,9 @@ async def list_page(visit: Visit, query: DeliveryQuery) -> Page | Response:
     if visit.project == NONE:
         return redirect(visit.url("projects"))
     if query.state == "unsigned":
-        request = list_intents.request_type(project=visit.project, destination=query.destination, limit=PAGE_ROWS)
-        rows, cursor = (await visit.run(list_intents, request)).items, None
+        request = IntentQuery(visit.project, query.destination, limit=PAGE_ROWS, after=query.after)
+        page = await visit.run(list_intents, request)
+        rows, cursor = page.items, page.next
     else:
         rows, cursor = await search(visit, query, PAGE_ROWS)
     pending, dead = await tally_pending(visit, query.destination), await tally_dead(visit, query.destination)

@@ -10,7 +10,7 @@ from postseal.fleet import health
 from postseal.fleet.rejected_events import RejectedEventQuery, list_rejected_events
 from postseal.http.responses import Response
 from postseal.registry.audit import EventQuery, list_events
-from postseal.registry.devices import DeviceName, InvitationQuery, list_invitations
+from postseal.registry.devices import MAX_PAGE_PROJECTS, DeviceName, InvitationQuery, list_invitations
 from postseal.registry.fleet_codes import FleetCodeQuery, list_fleet_codes
 from postseal.registry.keys import KeysQuery, list_keys
 from postseal.registry.operation import Id, Request
@@ -56,7 +56,8 @@ async def device_page(visit: Visit, name: DeviceName) -> Page | Response:
     device = await visit.run(health.show_device, name)
     if visit.project not in device.projects:
         return redirect(f"/{visit.operator.tenant}/{device.projects[0]}/devices/{name.device}")
-    older = await visit.fetch(str, KEY_BEFORE_NEWEST, name, newest=PAGE_ROWS)
+    shown = min(PAGE_ROWS, MAX_PAGE_PROJECTS // len(device.projects))  # A page that ends early lacks the newest keys.
+    older = await visit.fetch(str, KEY_BEFORE_NEWEST, name, newest=shown)
     return Page(
         "device.html",
         device=device,
