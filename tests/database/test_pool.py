@@ -683,3 +683,13 @@ async def test_a_login_that_times_out_closes_its_socket():
         with pytest.raises(session.NotConnected, match="timeout") as _kept:
             await session.Session.connect(f"host=127.0.0.1 port={silent.getsockname()[1]} connect_timeout=2")
         read_until_closed(silent)
+
+
+async def test_callers_that_have_given_up_do_not_accumulate_during_an_outage(monkeypatch: pytest.MonkeyPatch):
+    """Regression: the pool kept each of them with its traceback, so memory grew for the whole outage."""
+    monkeypatch.setattr("postseal.database.pool.POOL_WAIT_S", 0.02)
+    async with Database("host=127.0.0.1 port=1", prepare=True) as database:
+        for _ in range(10):
+            with pytest.raises(Unavailable):
+                await database.transact(lambda connection: connection.execute("SELECT"), tenant=None)
+        assert database.stats().waiting <= 2

@@ -6,7 +6,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cache
@@ -274,6 +274,13 @@ class Shares:
 
 
 class _Pool(AsyncConnectionPool[Session]):
+    async def getconn(self, timeout: float | None = None) -> Session:  # noqa: ASYNC109 - psycopg's signature
+        """Forget callers that have given up. psycopg keeps them and their tracebacks until a connection arrives."""
+        with suppress(AttributeError):  # The queue is private, so a later release may change it.
+            while len(self._waiting) > 1 and self._waiting[0].error:  # `_reconnect_if_needed` needs one caller.
+                self._waiting.popleft()
+        return await super().getconn(timeout)
+
     async def putconn(self, conn: Session) -> None:
         """Finish even if the caller is cancelled. Otherwise the pool would lose the connection but still count it."""
         await asyncio.shield(start_shared(super().putconn(conn)))
