@@ -44,6 +44,16 @@ RETIRE: LiteralString = """
 WITH retired AS (UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s)
 UPDATE devices SET retired_at = clock_timestamp() WHERE tenant = %(tenant)s AND device = %(device)s
 """
+# Cancelling reads all of the tenant's intents, so this first probes the partial index `intents_blocking`.
+FIND_WAITING_INTENTS: LiteralString = """
+SELECT own.project FROM unnest(%(projects)s::text[]) AS own (project)
+CROSS JOIN LATERAL (
+    SELECT FROM intents
+    WHERE tenant = %(tenant)s AND project = own.project AND destination = %(device)s
+      AND code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed')
+    ORDER BY number LIMIT 1
+) AS waiting
+"""
 
 
 class _Destination(Struct):
@@ -65,9 +75,9 @@ class _Destination(Struct):
 async def retire_device(operator: Operator, request: DeviceName) -> None:
     """Retire a device permanently.
 
-    Its new envelopes are refused, its pull destinations are disabled, its commands and intents are cancelled and its
-    id cannot be reused. Its credential stays valid, so duplicates are still acknowledged. Events that wait behind a gap
-    enter the feed. An interrupted call can be repeated.
+    Its new envelopes are refused, its pull destinations are disabled, and its id cannot be reused. Its queued commands
+    and blocked intents are cancelled. Its credential stays valid, so duplicates are still acknowledged. Events that
+    wait behind a gap enter the feed. Repeat an interrupted call, which may have retired only some of its streams.
     """
     while (retired := await operator.transact(_retire, request)) is None:
         pass
@@ -77,8 +87,10 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
         after = 0
         while after := await operator.transact(_cancel_batch, request, destination, after):
             has_changed = True
-        if (await cancel_all_intents(operator, IntentFilter(destination.project, request.device))).cancelled:
-            has_changed = True
+    projects = [destination.project for destination in destinations]
+    for project in await operator.transact(Operator.fetch, str, FIND_WAITING_INTENTS, request, projects=projects):
+        await cancel_all_intents(operator, IntentFilter(project, request.device))
+        has_changed = True
     # A repeat warns too, because the call that retired the device may have failed after its first commit.
     has_rolled_back = await operator.transact(Operator.execute, FIND_RECENT_ROLLBACK)
     if not has_changed:
