@@ -1,5 +1,6 @@
 """A tenant and a device with the largest number of projects."""
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ from postseal.registry.operation import MAX_PROJECTS, Operator
 from postseal.registry.presence import Presence
 from postseal.registry.tenants import NewProject, create_project
 from postseal.wire.report import DeviceReport, OutboxReport
+from until import until_async, waits_for_lock
 
 pytestmark = [pytest.mark.anyio, pytest.mark.new_database]
 
@@ -56,9 +58,26 @@ async def test_a_device_in_all_projects_can_report(access: Access):
         assert owner.execute("SELECT sum(waiting) FROM presence").fetchone() == (MAX_PROJECTS,)
 
 
-async def test_a_tenant_gets_no_more_projects_than_a_credential_can_name(operator: Operator):
-    with pytest.raises(AdminError, match="has 1000 projects"):
-        await create_project(operator, NewProject("another"))
+async def test_concurrent_calls_create_no_more_projects_than_a_credential_can_name(
+    operator: Operator, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.registry.tenants.MAX_PROJECTS", MAX_PROJECTS + 1)
+
+    async def create_both(first: Operator) -> asyncio.Task[None]:
+        await create_project.function(first, NewProject("last"))
+        second = asyncio.create_task(create_project(operator, NewProject("another")))
+        await until_async(lambda: second.done() or waits_for_lock(access))
+        return second
+
+    second = await operator.transact(create_both)
+    with pytest.raises(AdminError, match="has 1001 projects"):
+        await second
+
+
+async def test_the_length_of_a_page_reveals_no_hidden_projects(operator: Operator, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.registry.devices.MAX_PAGE_PROJECTS", 2)
+    operator.projects = frozenset(PROJECTS[:1])
+    assert (await list_devices(operator, DeviceQuery())).next is None
 
 
 @pytest.mark.parametrize(

@@ -115,6 +115,7 @@ FIND_PAGE_END: LiteralString = """
 SELECT ordinal FROM unnest(%(devices)s::text[]) WITH ORDINALITY AS listed (device, ordinal)
 CROSS JOIN LATERAL (
     SELECT FROM streams WHERE tenant = %(tenant)s AND producer BETWEEN device AND device AND length(producer) > 0
+      AND (%(allowed_projects)s::text[] IS NULL OR array_position(%(allowed_projects)s, project) IS NOT NULL)
     ORDER BY producer
 ) AS own
 ORDER BY ordinal OFFSET %(max_projects)s - 1 LIMIT 1

@@ -91,6 +91,7 @@ INSERT INTO feeds (tenant, project, head) SELECT tenant, project, 0 FROM created
 @operation("POST", command="project create TENANT PROJECT", show="project {project} of tenant {tenant} created")
 async def create_project(operator: Operator, request: NewProject) -> None:
     """Create a project. A tenant can have 1,000."""
+    await operator.execute("SELECT FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE")  # Keeps the count exact.
     if not await operator.execute(INSERT_PROJECT, request):
         raise AdminError(
             Reason.CONFLICT, f"tenant {operator.tenant!r} has a project {request.name!r} already: choose another name"
