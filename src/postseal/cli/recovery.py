@@ -300,7 +300,8 @@ def recover_database(
         access.check()
         result = record(run_until_signal(run(access)))
     result |= {name: section(result[name]) for name in ("leases", "deadLetters", "gaps", "quiet")}
-    (print_json if session.as_json else _print_recovery)(result)
+    with output_errors("" if dry_run else "The recovery succeeded. For its report, repeat it with only --dry-run"):
+        (print_json if session.as_json else _print_recovery)(result)
 
 
 def _print_recovery(result: Record) -> None:
