@@ -313,7 +313,7 @@ class CredentialFilter(Request):
     """The credentials to revoke."""
 
     role: Annotated[Role | None, doc("Only this role.")] = None
-    project: Annotated[Id | None, doc("Only credentials that have this project. They lose all their projects.")] = None
+    project: Annotated[Id | None, doc("Only credentials that have this project, alone or among others.")] = None
     device: DeviceFilter = None
 
 

@@ -483,7 +483,7 @@ async def _warn_if_unrecoverable(operator: Operator, device: str) -> None:
     if newest == KeyState.ACTIVE:
         return
     enrol = "enrol it again with `postseal device invite --add-key`"
-    stops = f"if device {device!r} uses its newest key, it stops now: {enrol}"
+    stops = f"if device {device!r} uses its newest key, the device stops now: {enrol}"
     if KeyState.ACTIVE in older:
         advice = "run `postseal device rotate-key` on the device"
         operator.warnings.add(f"{stops}. With an older key, it cannot recover an expired credential until you {advice}")
