@@ -147,12 +147,19 @@ def test_a_damaged_log_is_noticed_without_the_snapshot(home: Path, opened: Opene
     assert status.streams[0].pending > 45
 
 
-def test_a_damaged_wal_header_is_noticed_without_the_snapshot(home: Path, opened: Opened):
+@pytest.mark.parametrize("is_disk_small", [False, True])
+def test_a_damaged_wal_header_is_noticed_without_the_snapshot(
+    home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, *, is_disk_small: bool
+):
     """Regression: SQLite ignored the whole WAL, and its events were lost without a report."""
-    send_and_die(home)
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(61, 201)])
+    run_program(home, "device = Device(home)\nfor number in range(1, 61): send(device, number)\nos._exit(0)")
     scribble(home / "device.db-copy", 0)
     scribble(home / "device.db-wal", 0, b"damage")
-    assert pending(opened(home)) == list(range(1, 61))
+    if is_disk_small:  # The repair must not be postponed, because the next write would overwrite the WAL.
+        monkeypatch.setattr("postseal.device.space.DiskSpace.measure_room_for_repair", lambda *_: 0)
+    assert len(pending(opened(home))) == 200
 
 
 @pytest.fixture
