@@ -75,12 +75,13 @@ def defer_signals() -> Generator[None]:
 @contextmanager
 def exiting_on_signal() -> Generator[None]:
     """Raise SystemExit on a signal, in a block that needs no cleanup and may block the event loop. Main thread only."""
-    wakeup = signal.set_wakeup_fd(-1)  # The event loop would also act on the signal, and cancel the caller's cleanup.
-    try:
-        with _replacing_handlers(list_stop_signals(), lambda number, _frame: sys.exit(128 + number)):
+    # The handlers come first, because asyncio's own handler drops a signal while there is no wakeup descriptor.
+    with _replacing_handlers(list_stop_signals(), lambda number, _frame: sys.exit(128 + number)):
+        wakeup = signal.set_wakeup_fd(-1)  # The event loop would also act on the signal, and cancel the cleanup.
+        try:
             yield
-    finally:
-        signal.set_wakeup_fd(wakeup)
+        finally:
+            signal.set_wakeup_fd(wakeup)
 
 
 @contextmanager
