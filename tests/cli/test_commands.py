@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 from ran import Cli
 
-from fleet import Device, as_owner, enrol
+from fleet import Device, as_owner, enrol, issue
 from postseal.cli.output import one_line_errors
 from postseal.database.access import Access
 from postseal.database.embedded import open_home
@@ -177,6 +177,17 @@ def test_credential_is_shown_once_and_revoked_by_id(on_database: Cli, access: Ac
     leaked = on_database(*create, "sender", "--json").document
     revoked = on_database("credential", "revoke", "acme", leaked["credential"], "--json").document
     assert revoked == {"tenant": "acme", "credential": leaked["credentialId"]}
+
+
+def test_revoking_a_projects_credentials_stops_at_shared_ones(on_database: Cli, access: Access) -> None:
+    """Regression: ending one project locked devices out of their other projects."""
+    enrol(access, "d1")
+    enrol(access, "d2", project="zeus")
+    issue(access, "acme", "d1", ["apollo", "zeus"], "device")
+    revoke = ("credential", "revoke", "acme", "--all", "--project", "zeus", "--yes")
+    assert "'d1' also has other projects" in on_database(*revoke).why
+    assert on_database(*revoke, "--role", "sender").text == "0 revoked\n"
+    assert on_database(*revoke, "--include-shared").out == "2 revoked\n"
 
 
 def test_bulk_revocation_applies_filters_and_needs_confirmation(on_database: Cli, access: Access) -> None:

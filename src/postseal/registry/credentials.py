@@ -313,8 +313,9 @@ class CredentialFilter(Request):
     """The credentials to revoke."""
 
     role: Annotated[Role | None, doc("Only this role.")] = None
-    project: Annotated[Id | None, doc("Only credentials that have this project, alone or among others.")] = None
+    project: Annotated[Id | None, doc("Only credentials that have this project.")] = None
     device: DeviceFilter = None
+    include_shared: Annotated[bool, doc("With --project: allow credentials that also have other projects.")] = False
 
 
 class Revoked(Result):
@@ -345,6 +346,13 @@ WHERE tenant = %(tenant)s AND (%(device)s::text IS NULL OR device = %(device)s)
       < (coalesce((SELECT created_at FROM credentials WHERE credential_id = %(last)s), 'infinity'), %(last)s::uuid)
 ORDER BY created_at DESC, credential_id DESC LIMIT %(limit)s
 """
+FIND_SHARED: LiteralString = """
+SELECT coalesce(device, account) FROM credentials
+WHERE tenant = %(tenant)s AND %(project)s = ANY (projects) AND cardinality(projects) > 1
+  AND revoked_at IS NULL AND (device IS NOT NULL OR clock_timestamp() < expires_at)
+  AND (%(role)s::text IS NULL OR role = %(role)s) AND (%(device)s::text IS NULL OR device = %(device)s)
+LIMIT 1
+"""
 
 
 @operation(
@@ -352,13 +360,20 @@ ORDER BY created_at DESC, credential_id DESC LIMIT %(limit)s
     atomic=False,
     resumable=True,
     command="credential revoke TENANT --all",
-    confirm="Revoke all matching credentials of tenant {tenant}? Each stops working in all of its projects.",
+    confirm="Revoke all matching credentials of tenant {tenant}?",
     show="{revoked} revoked",
 )
 async def revoke_credentials(operator: Operator, request: CredentialFilter) -> Revoked:
     """Revoke all credentials that match the filters. After a failure, some may already be revoked."""
     if request.device:
         await operator.transact(require_visible, request.device)
+    if request.project and not request.include_shared:
+        for holder in await operator.transact(Operator.fetch, str, FIND_SHARED, request):
+            raise AdminError(
+                Reason.CONFLICT,
+                f"nothing was revoked, because a credential of {holder!r} also has other projects. Replace the shared "
+                "credentials that are still needed (see `postseal credential list`), then add --include-shared",
+            )
     newest, revoked, last = dict[str | None, int](), set[str](), None
     while page := await operator.transact(Operator.fetch, _Candidate, SCAN, request, last=last, limit=ROWS_PER_STEP):
         for each in page:
