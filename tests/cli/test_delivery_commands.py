@@ -157,3 +157,10 @@ def test_cancelling_deliveries_warns_of_the_intents_behind_them(on_database: Cli
     assert on_database(*cancel, "other", "--yes").text == "0 cancelled\n"
     assert "postseal intent cancel" in on_database(*cancel, "orders").err
     assert "postseal intent cancel" in on_database(*cancel, "orders", "--yes").err
+
+
+def test_cancelling_intents_warns_of_a_misspelled_destination(on_database: Cli, access: Access):
+    new_destination(access)
+    cancel = ("intent", "cancel", "acme", "apollo", "--yes", "--destination")
+    assert on_database(*cancel, "orders").text == "0 cancelled\n"
+    assert "no destination 'ordrs'" in on_database(*cancel, "ordrs").err

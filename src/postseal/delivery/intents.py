@@ -16,6 +16,7 @@ from postseal.delivery.pending import (
     check_code,
     project_table,
 )
+from postseal.errors import AdminError
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import EnqueueCode
 
@@ -134,7 +135,13 @@ async def list_intents(operator: Operator, request: IntentQuery) -> IntentList:
 
 async def _count_by_project(operator: Operator, request: IntentFilter) -> list[_ProjectCount]:
     scope = Scope.of(operator, request.project, request.destination)
-    return await operator.fetch(_ProjectCount, COUNT_INTENTS, request, **scope.parameters())
+    counts = await operator.fetch(_ProjectCount, COUNT_INTENTS, request, **scope.parameters())
+    if not counts:
+        try:
+            await scope.require_destination(operator.connection)
+        except AdminError:  # This is no error, because intents can outlive their destination.
+            operator.warnings.add(f"no intent matches, and there is no destination {request.destination!r}")
+    return counts
 
 
 @operation(
