@@ -339,8 +339,9 @@ class HttpClient:
             refused.append(credential)
             self.session.switch_credential(credential)
         advice = (
-            f"Check that no proxy changes the Authorization header. Otherwise: {NEW_CODE}"
+            f"The credential is probably revoked or expired. {NEW_CODE}"
             " If a restore of the service has lost this device, omit --add-key."
+            " If the credential is valid, check that no proxy changes the Authorization header."
         )
         raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
 
