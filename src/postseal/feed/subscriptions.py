@@ -35,6 +35,8 @@ from postseal.registry.operation import (
 
 MAX_SUBSCRIPTIONS = 100
 """Per project, and approximate. An exact limit needs the feed's lock, for which ingest would wait."""
+MAX_TENANT_SUBSCRIPTIONS = 2_000
+"""Also approximate. The pusher and the sweep scan the webhooks and cursors of all tenants together."""
 ADMIN_PATH: Final = "/v1/admin/projects/{project}/subscriptions"
 
 
@@ -142,6 +144,9 @@ async def ensure(
         existing = await connection.execute("SELECT FROM subscriptions WHERE tenant = %s AND project = %s", feed)
         if existing.rowcount > MAX_SUBSCRIPTIONS:
             raise Refused(Reason.CONFLICT, f"a project has at most {MAX_SUBSCRIPTIONS} subscriptions: delete one")
+        existing = await connection.execute("SELECT FROM subscriptions WHERE tenant = %s", [feed.tenant])
+        if existing.rowcount > MAX_TENANT_SUBSCRIPTIONS:
+            raise Refused(Reason.CONFLICT, f"a tenant has at most {MAX_TENANT_SUBSCRIPTIONS} subscriptions: delete one")
         detail = {"subscription": name, "position": await _move(connection, feed, name, settings.start)}
         await record_event(
             connection,
