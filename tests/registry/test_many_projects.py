@@ -5,16 +5,18 @@ from typing import Any
 
 import pytest
 
-from fleet import as_owner, enrol, issue
+from fleet import as_owner, enrol
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.retirement import retire_device
-from postseal.errors import AdminError, Unavailable
+from postseal.errors import AdminError, Refused, Unavailable
+from postseal.feed.subscriptions import NewSubscription, create_subscription
 from postseal.fleet.health import DeviceQuery, DeviceStatus, list_devices
 from postseal.registry import feed
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.credentials import list_credentials
-from postseal.registry.devices import DeviceName
+from postseal.registry.devices import DeviceName, list_invitations
+from postseal.registry.fleet_codes import list_fleet_codes
 from postseal.registry.keys import list_keys
 from postseal.registry.operation import MAX_PROJECTS, Operator
 from postseal.registry.presence import Presence
@@ -80,20 +82,51 @@ async def test_the_length_of_a_page_reveals_no_hidden_projects(operator: Operato
     assert (await list_devices(operator, DeviceQuery())).next is None
 
 
-@pytest.mark.parametrize(
-    ("operation", "sizes"), [(list_devices, [1, 1]), (list_keys, [1, 1]), (list_credentials, [2, 1])]
-)
-async def test_a_page_ends_early_if_its_items_have_many_projects(
-    operator: Operator, access: Access, monkeypatch: pytest.MonkeyPatch, operation: Any, sizes: list[int]
+@pytest.mark.parametrize("operation", [list_devices, list_keys], ids=["devices", "keys"])
+async def test_a_page_ends_early_if_its_devices_have_many_projects(
+    operator: Operator, access: Access, monkeypatch: pytest.MonkeyPatch, operation: Any
 ):
     """Regression: a full page timed out, or kept the event loop from other tenants for seconds."""
-    for module in ("devices", "credentials"):
-        monkeypatch.setattr(f"postseal.registry.{module}.MAX_PAGE_PROJECTS", MAX_PROJECTS)
-    issue(access, "acme", None, PROJECTS, "operator")
+    monkeypatch.setattr("postseal.registry.devices.MAX_PAGE_PROJECTS", MAX_PROJECTS)
     enrol(access, "sensor", project=PROJECTS[0])
     first = await operation(operator, operation.request_type())
     second = await operation(operator, operation.request_type(after=first.next))
-    assert ([len(first.items), len(second.items)], second.next) == (sizes, None)
+    assert (len(first.items), len(second.items), second.next) == (1, 1, None)
+
+
+CODES_AND_CREDENTIALS = """
+WITH wanted AS (
+    SELECT 'acme', sha256(n::text::bytea), 'n' || n AS name, %s::text[] AS projects, now() + interval '1 day'
+    FROM generate_series(1, 101) AS n
+), invited AS (
+    INSERT INTO invitations (tenant, code_hash, device, projects, expires_at, account, reach, adds_key)
+    SELECT *, name, projects, false FROM wanted
+), fleets AS (
+    INSERT INTO fleet_codes (tenant, code_hash, fleet, projects, expires_at, max_devices) SELECT *, 1 FROM wanted
+)
+INSERT INTO credentials (tenant, secret_hash, account, projects, expires_at, credential_id, role)
+SELECT *, gen_random_uuid(), 'consumer' FROM wanted
+"""
+
+
+async def test_an_operator_of_many_projects_gets_shorter_pages_of_codes(operator: Operator, access: Access):
+    """Regression: a response could have 66 MB."""
+    with as_owner(access) as owner:
+        owner.execute("DELETE FROM credentials")
+        owner.execute(CODES_AND_CREDENTIALS, [PROJECTS])
+    operator.projects = frozenset(PROJECTS)
+    for operation in list[Any]((list_invitations, list_fleet_codes, list_credentials)):
+        first = await operation(operator, operation.request_type(limit=1000))
+        assert len(first.items) == 100
+        assert len((await operation(operator, operation.request_type(after=first.next))).items) == 1
+
+
+async def test_the_limit_of_a_tenants_subscriptions_covers_all_projects(operator: Operator, access: Access):
+    """Regression: one tenant's idle webhooks and cursors slowed the scans that all tenants share."""
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO subscriptions SELECT tenant, project, unnest('{a,b}'::text[]), 1 FROM projects")
+    with pytest.raises(Refused, match="a tenant has at most 2000"):
+        await create_subscription(operator, NewSubscription(project=PROJECTS[0], subscription="c"))
 
 
 async def test_a_device_with_many_gaps_is_retired_in_steps_that_can_be_repeated(

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Role, VerifiedIdentity
-from postseal.registry.devices import MAX_PAGE_PROJECTS, current_projects_of, refuse_reserved, require_visible
+from postseal.registry.devices import current_projects_of, refuse_reserved, require_visible
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     ROWS_PER_STEP,
@@ -181,7 +181,7 @@ class CredentialList(Result):
 LIST: LiteralString = """
 SELECT credential_id, role, account, device, created_at, expires_at, revoked_at,
        ARRAY(SELECT project FROM unnest(projects) AS project
-             WHERE %(allowed_projects)s::text[] IS NULL OR project = ANY(%(allowed_projects)s)
+             WHERE %(allowed_projects)s::text[] IS NULL OR project IN (SELECT unnest(%(allowed_projects)s::text[]))
              ORDER BY project) AS projects,
        CASE WHEN revoked_at IS NOT NULL THEN 'revoked'
             WHEN clock_timestamp() < expires_at THEN 'valid'
@@ -195,11 +195,6 @@ WHERE tenant = %(tenant)s
                                          WHERE c.tenant = %(tenant)s AND c.credential_id = %(after)s))
 ORDER BY created_at, credential_id LIMIT %(limit)s
 """
-PAGE: LiteralString = """
-SELECT credential_id, role, account, device, created_at, expires_at, revoked_at, projects, state
-FROM (SELECT *, sum(cardinality(projects)) OVER (ORDER BY created_at, credential_id) AS total FROM ({list}) AS c) AS c
-WHERE total - cardinality(projects) < %(max_projects)s ORDER BY created_at, credential_id
-""".replace("{list}", LIST)
 FIND_AFTER: LiteralString = "SELECT FROM credentials WHERE tenant = %(tenant)s AND credential_id = %(after)s"
 
 
@@ -214,13 +209,13 @@ async def list_credentials(operator: Operator, request: CredentialQuery) -> Cred
     """List credentials, including device credentials."""
     if request.device:
         await require_visible(operator, request.device)
-    items = await operator.fetch(Credential, PAGE, request, max_projects=MAX_PAGE_PROJECTS)
+    limit = operator.limit_rows(request.limit)
+    items = await operator.fetch(Credential, LIST, request, limit=limit)
     if request.after and not items and not await operator.execute(FIND_AFTER, request):
         raise AdminError(
             Reason.REQUEST_INVALID, "after: this credential does not exist. Start again at the first page."
         )
-    is_full = len(items) == request.limit or sum(len(item.projects) for item in items) >= MAX_PAGE_PROJECTS
-    return CredentialList(items, items[-1].credential_id if is_full else None)
+    return CredentialList(items, items[-1].credential_id if len(items) == limit else None)
 
 
 def _normalise_id(text: str) -> str:

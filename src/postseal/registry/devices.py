@@ -180,11 +180,15 @@ CROSS JOIN LATERAL (
 WHERE mode = 'push' AND disabled_reason IS DISTINCT FROM 'deleted'
 ORDER BY d.project LIMIT 1
 """
+# Whether the operator has every project of an array. `<@` would take quadratic time, and NOT IN uses a hash table.
+ALLOWS_ALL: LiteralString = """(%(allowed_projects)s::text[] IS NULL OR NOT EXISTS (
+    SELECT FROM unnest({}) AS needed WHERE needed NOT IN (SELECT unnest(%(allowed_projects)s::text[]))
+))"""
 FIND_FOREIGN_INVITATION: LiteralString = """
 SELECT FROM invitations
 WHERE tenant = %(tenant)s AND device = %(device)s AND clock_timestamp() < expires_at
-  AND NOT reach <@ %(allowed_projects)s::text[]
-"""
+  AND NOT {is_allowed}
+""".replace("{is_allowed}", ALLOWS_ALL.format("reach"))
 # `reach` records the projects for which the operator was authorised. Enrolment refuses the code if the device has
 # joined another project since.
 INSERT_INVITATION: LiteralString = """
@@ -283,16 +287,17 @@ SELECT device, account, projects, adds_key, expires_at_ms
 FROM invitations, CAST(floor(extract(epoch FROM least(expires_at, '9999-01-01Z')) * 1000) AS bigint) AS expires_at_ms
 WHERE tenant = %(tenant)s AND keyid IS NULL AND clock_timestamp() < expires_at
   AND (device, expires_at_ms) > (split_part(%(after)s, ':', 1), split_part(%(after)s, ':', 2)::bigint)
-  AND (%(allowed_projects)s::text[] IS NULL OR reach <@ %(allowed_projects)s::text[])
+  AND {is_allowed}
 ORDER BY device, expires_at_ms FETCH FIRST (%(limit)s) ROWS WITH TIES
-"""
+""".replace("{is_allowed}", ALLOWS_ALL.format("reach"))
 
 
 @operation("GET", "/v1/admin/invitations", checks_projects=True, command="device invitations TENANT")
 async def list_invitations(operator: Operator, request: InvitationQuery) -> InvitationList:
     """List the invitations that can still be used. An invitation is hidden if you lack one of its projects."""
-    items = await operator.fetch(OpenInvitation, LIST_INVITATIONS, request)
-    cursor = f"{items[-1].device}:{items[-1].expires_at_ms}" if len(items) >= request.limit else None
+    limit = operator.limit_rows(request.limit)
+    items = await operator.fetch(OpenInvitation, LIST_INVITATIONS, request, limit=limit)
+    cursor = f"{items[-1].device}:{items[-1].expires_at_ms}" if len(items) >= limit else None
     return InvitationList(items, cursor)
 
 
@@ -306,8 +311,8 @@ class DeviceName(Request):
 WITHDRAW: LiteralString = """
 UPDATE invitations SET expires_at = 'epoch'
 WHERE tenant = %(tenant)s AND device = %(device)s AND keyid IS NULL AND clock_timestamp() < expires_at
-  AND (%(allowed_projects)s::text[] IS NULL OR reach <@ %(allowed_projects)s::text[])
-"""
+  AND {is_allowed}
+""".replace("{is_allowed}", ALLOWS_ALL.format("reach"))
 
 
 @operation(

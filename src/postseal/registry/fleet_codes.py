@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
-from postseal.registry.devices import RESERVED_DEVICE, code_hash, refuse_reserved
+from postseal.registry.devices import ALLOWS_ALL, RESERVED_DEVICE, code_hash, refuse_reserved
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     Document,
@@ -133,23 +133,24 @@ SELECT fleet, projects, enrolled, max_devices, expires_at,
             ELSE 'valid' END AS state
 FROM fleet_codes
 WHERE tenant = %(tenant)s AND (%(after)s::text IS NULL OR fleet > %(after)s)
-  AND (%(allowed_projects)s::text[] IS NULL OR projects <@ %(allowed_projects)s::text[])
+  AND {is_allowed}
 ORDER BY fleet LIMIT %(limit)s
-"""
+""".replace("{is_allowed}", ALLOWS_ALL.format("projects"))
 
 
 @operation("GET", PATH, checks_projects=True, command="fleet-code list TENANT")
 async def list_fleet_codes(operator: Operator, request: FleetCodeQuery) -> FleetCodeList:
     """List fleet codes with their number of devices. A code is hidden if you lack one of its projects."""
-    items = await operator.fetch(FleetCode, LIST, request)
-    return FleetCodeList(items, items[-1].fleet if len(items) == request.limit else None)
+    limit = operator.limit_rows(request.limit)
+    items = await operator.fetch(FleetCode, LIST, request, limit=limit)
+    return FleetCodeList(items, items[-1].fleet if len(items) == limit else None)
 
 
 REVOKE: LiteralString = """
 UPDATE fleet_codes SET revoked_at = clock_timestamp()
 WHERE tenant = %(tenant)s AND fleet = %(fleet)s AND revoked_at IS NULL
-  AND (%(allowed_projects)s::text[] IS NULL OR projects <@ %(allowed_projects)s::text[])
-"""
+  AND {is_allowed}
+""".replace("{is_allowed}", ALLOWS_ALL.format("projects"))
 
 
 @operation(

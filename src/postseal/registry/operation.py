@@ -217,6 +217,7 @@ ProjectId = Annotated[Id, doc("The project.")]
 ProjectFilter = Annotated[Id | None, doc("Only this project.")]
 MAX_PROJECTS = 1000
 """The most projects that a tenant can have, so that one credential can name all of them."""
+MAX_LISTED_PROJECTS = 100_000  # project names in one response
 ProjectIds = Annotated[
     list[Id], Meta(min_length=1, max_length=MAX_PROJECTS), doc("The projects.", option="--project", metavar="PROJECT")
 ]
@@ -506,6 +507,10 @@ class Operator:
         return self.is_local or not await self.execute(
             "SELECT 1 FROM projects WHERE tenant = %(tenant)s AND project <> ALL(%(allowed_projects)s) LIMIT 1"
         )
+
+    def limit_rows(self, limit: int) -> int:
+        """Lower the limit of a page whose rows can each name all of the operator's projects."""
+        return min(limit, MAX_LISTED_PROJECTS // len(self.projects)) if self.projects else limit
 
     def require_any(self, projects: Collection[str]) -> None:
         """Authorise reading an object that belongs to `projects`. Raises `not_found` if the operator has none."""
