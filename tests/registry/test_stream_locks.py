@@ -203,7 +203,7 @@ async def test_retiring_cancels_only_the_devices_own_intents(operator: Operator,
     enrol(access, "d1")
     new_destination(access, "d1", mode="pull")
     for name in ("d1", "d2"):
-        insert_intent(access, destination=name, code="destination_full", tries=1)
+        insert_intent(access, destination=name)
     await retire_device(operator, DeviceName("d1"))
     with as_owner(access) as owner:
         assert owner.execute("SELECT destination FROM intents").fetchall() == [("d2",)]

@@ -44,15 +44,10 @@ RETIRE: LiteralString = """
 WITH retired AS (UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s)
 UPDATE devices SET retired_at = clock_timestamp() WHERE tenant = %(tenant)s AND device = %(device)s
 """
-# Cancelling reads all of the tenant's intents, so this first probes the partial index `intents_blocking`.
+# Cancelling reads all of the tenant's intents for each project, so one scan first finds the projects that need it.
 FIND_WAITING_INTENTS: LiteralString = """
-SELECT own.project FROM unnest(%(projects)s::text[]) AS own (project)
-CROSS JOIN LATERAL (
-    SELECT FROM intents
-    WHERE tenant = %(tenant)s AND project = own.project AND destination = %(device)s
-      AND code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed')
-    ORDER BY number LIMIT 1
-) AS waiting
+SELECT DISTINCT project FROM intents
+WHERE tenant = %(tenant)s AND destination = %(device)s AND project = ANY (%(projects)s::text[])
 """
 
 
@@ -76,7 +71,7 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     """Retire a device permanently.
 
     Its new envelopes are refused, its pull destinations are disabled, and its id cannot be reused. Its queued commands
-    and blocked intents are cancelled. Its credential stays valid, so duplicates are still acknowledged. Events that
+    and its intents are cancelled. Its credential stays valid, so duplicates are still acknowledged. Events that
     wait behind a gap enter the feed. Repeat an interrupted call, which may have retired only some of its streams.
     """
     while (retired := await operator.transact(_retire, request)) is None:
