@@ -190,6 +190,18 @@ def test_revoking_a_projects_credentials_stops_at_shared_ones(on_database: Cli, 
     assert on_database(*revoke, "--include-shared").out == "2 revoked\n"
 
 
+def test_an_expired_shared_credential_stops_a_revocation_until_it_is_replaced(on_database: Cli, access: Access) -> None:
+    enrol(access, "d1")
+    enrol(access, "d2", project="zeus")
+    issue(access, "acme", "d1", ["apollo", "zeus"], "device")
+    revoke = ("credential", "revoke", "acme", "--all", "--project", "zeus", "--yes")
+    with as_owner(access) as owner:
+        owner.execute("UPDATE credentials SET expires_at = now(), generation = 2 WHERE cardinality(projects) = 2")
+        assert "also has other projects" in on_database(*revoke).why  # The device could recover it.
+        owner.execute("UPDATE credentials SET generation = 3, created_at = now() WHERE projects = '{apollo}'")
+    assert on_database(*revoke).text == "1 revoked\n"
+
+
 def test_bulk_revocation_applies_filters_and_needs_confirmation(on_database: Cli, access: Access) -> None:
     enrol(access, "d1")
     for role in ("consumer", "sender", "sender"):

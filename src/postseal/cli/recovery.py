@@ -300,7 +300,7 @@ def recover_database(
         access.check()
         result = record(run_until_signal(run(access)))
     result |= {name: section(result[name]) for name in ("leases", "deadLetters", "gaps", "quiet")}
-    with output_errors("" if dry_run else "The recovery succeeded. For its report, repeat it with only --dry-run"):
+    with output_errors("" if dry_run else "The recovery succeeded. Use --dry-run to see its report"):
         (print_json if session.as_json else _print_recovery)(result)
 
 

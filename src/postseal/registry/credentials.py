@@ -310,7 +310,7 @@ class CredentialFilter(Request):
     role: Annotated[Role | None, doc("Only this role.")] = None
     project: Annotated[Id | None, doc("Only credentials that have this project.")] = None
     device: DeviceFilter = None
-    include_shared: Annotated[bool, doc("With --project: allow credentials that also have other projects.")] = False
+    include_shared: Annotated[bool, doc("With --project: also revoke credentials that have other projects.")] = False
 
 
 class Revoked(Result):
@@ -342,9 +342,10 @@ WHERE tenant = %(tenant)s AND (%(device)s::text IS NULL OR device = %(device)s)
 ORDER BY created_at DESC, credential_id DESC LIMIT %(limit)s
 """
 FIND_SHARED: LiteralString = """
-SELECT coalesce(device, account) FROM credentials
-WHERE tenant = %(tenant)s AND %(project)s = ANY (projects) AND cardinality(projects) > 1
-  AND revoked_at IS NULL AND (device IS NOT NULL OR clock_timestamp() < expires_at)
+SELECT coalesce(device, account) FROM credentials c
+WHERE tenant = %(tenant)s AND %(project)s = ANY (projects) AND cardinality(projects) > 1 AND revoked_at IS NULL
+  AND (clock_timestamp() < expires_at
+       OR generation = (SELECT max(generation) FROM credentials WHERE tenant = c.tenant AND device = c.device))
   AND (%(role)s::text IS NULL OR role = %(role)s) AND (%(device)s::text IS NULL OR device = %(device)s)
 LIMIT 1
 """
@@ -366,8 +367,8 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
         for holder in await operator.transact(Operator.fetch, str, FIND_SHARED, request):
             raise AdminError(
                 Reason.CONFLICT,
-                f"nothing was revoked, because a credential of {holder!r} also has other projects. Replace the shared "
-                "credentials that are still needed (see `postseal credential list`), then add --include-shared",
+                f"nothing was revoked, because a credential of {holder!r} also has other projects. To keep those "
+                "working, see 'A project ends' in docs/operations.md. To revoke it anyway, add --include-shared",
             )
     newest, revoked, last = dict[str | None, int](), set[str](), None
     while page := await operator.transact(Operator.fetch, _Candidate, SCAN, request, last=last, limit=ROWS_PER_STEP):
