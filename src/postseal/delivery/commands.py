@@ -333,9 +333,7 @@ class CommandsQuery(Request):
     idempotency_key: Annotated[IdempotencyKey | None, doc("Only this idempotency key.", metavar="KEY")] = None
     after: Annotated[Cursor | None, doc("The `next` of the previous page, such as agent-1:17.", metavar="NEXT")] = None
     limit: PageLimit = listing.MAX_PAGE_ROWS
-    broadcast: Annotated[Uuid | None, doc("Only this broadcast's signed commands. `broadcast show` has the rest.")] = (
-        None
-    )
+    broadcast: Annotated[Uuid | None, doc("Only this broadcast's signed commands. See `broadcast show`.")] = None
     state: Annotated[CommandState | None, doc("Only this state.")] = None
 
     def __post_init__(self) -> None:

@@ -139,7 +139,7 @@ async def _count_by_project(operator: Operator, request: IntentFilter) -> list[_
     if not counts:
         try:
             await scope.require_destination(operator.connection)
-        except AdminError:  # This is no error, because intents can outlive their destination.
+        except AdminError:  # Intents can outlive their destination, so an unknown name is allowed.
             operator.warnings.add(f"no intent matches, and there is no destination {request.destination!r}")
     return counts
 

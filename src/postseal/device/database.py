@@ -341,7 +341,8 @@ def check_files(file: Path, check: Callable[[sqlite3.Connection], bool]) -> bool
         has_wal = exists(wal) and wal.stat().st_size > 0
         # A full disk has no room for a WAL index, and an immutable file needs none.
         with closing(connect(file, mode="ro" if has_wal else "ro&immutable=1")) as database:
-            is_damaged = repair.hides_commits if snapshot is None else repair.has_gap  # A snapshot reveals the rest.
+            # With a snapshot, `contradicts` notices the commits that a damaged WAL header hides.
+            is_damaged = repair.hides_commits if snapshot is None else repair.has_gap
             if check(database) and not (has_wal and is_damaged(wal)):
                 return snapshot is None or not contradicts(database, snapshot)
     return False

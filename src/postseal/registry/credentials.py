@@ -367,8 +367,8 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
         for holder in await operator.transact(Operator.fetch, str, FIND_SHARED, request):
             raise AdminError(
                 Reason.CONFLICT,
-                f"nothing was revoked, because a credential of {holder!r} also has other projects. To keep those "
-                "working, see 'A project ends' in docs/operations.md. To revoke it anyway, add --include-shared",
+                f"nothing was revoked, because a credential of {holder!r} also has other projects. Follow "
+                "'A project ends' in docs/operations.md, or add --include-shared to revoke such credentials too",
             )
     newest, revoked, last = dict[str | None, int](), set[str](), None
     while page := await operator.transact(Operator.fetch, _Candidate, SCAN, request, last=last, limit=ROWS_PER_STEP):
