@@ -328,6 +328,13 @@ def retire_a_device(mouse: Mouse, _: Tenant):
     mouse.read("Retired")
 
 
+@walk("credential list acme", "credential revoke acme ID")
+def revoke_a_credential(mouse: Mouse, _: Tenant):
+    mouse.click("Credentials")
+    mouse.change("Revoke", row="pump")
+    expect(mouse.page.locator("tr", has_text="pump")).to_contain_text("revoked", ignore_case=True)
+
+
 @walk("device list acme", "fleet-code list acme", "device invite acme fan --project apollo")
 def repeat_an_enrolment(mouse: Mouse, _: Tenant):
     mouse.click("Devices", "Enrolment")
