@@ -4,6 +4,7 @@ import gc
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -181,6 +182,7 @@ def own_signals() -> Iterator[None]:
     handlers = {number: signal.getsignal(number) for number in list_stop_signals()}
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("postseal.process._signals", _Signals())
+        patched.setattr("sys.unraisablehook", sys.unraisablehook)
         yield
     for number, handler in handlers.items():
         signal.signal(number, handler)

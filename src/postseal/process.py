@@ -35,7 +35,8 @@ FULL_COLLECTION_SHARE = 0.001  # The fraction of time spent on full collections,
 @dataclass(slots=True)
 class _Signals:
     received: bool = False
-    pending: int | None = None
+    pending: int | None = None  # A signal that waits for `exit_if_signalled`.
+    queued: list[int] = field(default_factory=list[int])  # Signals that wait for the event loop.
     explanations: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
 
     def note(self, number: int, _frame: FrameType | None) -> None:
@@ -75,13 +76,10 @@ def defer_signals() -> Generator[None]:
 @contextmanager
 def exiting_on_signal() -> Generator[None]:
     """Raise SystemExit on a signal, in a block that needs no cleanup and may block the event loop. Main thread only."""
-    # The handlers come first, because asyncio's own handler drops a signal while there is no wakeup descriptor.
     with _replacing_handlers(list_stop_signals(), lambda number, _frame: sys.exit(128 + number)):
-        wakeup = signal.set_wakeup_fd(-1)  # The event loop would also act on the signal, and cancel the cleanup.
-        try:
-            yield
-        finally:
-            signal.set_wakeup_fd(wakeup)
+        if _signals.queued:
+            sys.exit(128 + _signals.queued.pop(0))
+        yield
 
 
 @contextmanager
@@ -129,26 +127,35 @@ def exit_if_signalled() -> None:
 
 @contextmanager
 def handling_signals(on_signal: Callable[[int], None]) -> Generator[None]:
-    """Call `on_signal` in the running event loop for each signal, including one that is already pending."""
+    """Call `on_signal` in the running event loop for each signal, including one that is already pending.
+
+    The loop's own handlers are not used. They get signals through a pipe, so they can lose or repeat a signal that
+    arrives while handlers are being replaced.
+    """
     loop = asyncio.get_running_loop()
 
-    def handle(number: int) -> None:
-        if number == signal.SIGHUP and _signals.received and _signals.pending is None:  # See `_Signals.note`.
-            return
-        _signals.received, _signals.pending = True, None
-        on_signal(number)
+    def queue(number: int, _frame: FrameType | None) -> None:
+        if number != signal.SIGHUP or not _signals.received:  # See `_Signals.note`.
+            _signals.received = True
+            _signals.queued.append(number)
+            loop.call_soon_threadsafe(dispatch)
 
-    previous = {number: signal.getsignal(number) for number in list_stop_signals()}
-    for number in previous:
-        loop.add_signal_handler(number, handle, number)
+    def dispatch() -> None:
+        while _signals.queued:
+            on_signal(_signals.queued.pop(0))
+
+    # A loop with any handler wakes up for all signals, even if another thread receives them. Nothing uses SIGURG.
+    loop.add_signal_handler(signal.SIGURG, lambda: None)
     try:
-        if _signals.pending is not None:
-            handle(_signals.pending)
-        yield
+        with _replacing_handlers(list_stop_signals(), queue):
+            if (pending := _signals.pending) is not None:
+                _signals.pending = None
+                on_signal(pending)
+            yield
     finally:
-        for number, handler in previous.items():
-            loop.remove_signal_handler(number)
-            signal.signal(number, handler)
+        loop.remove_signal_handler(signal.SIGURG)
+        while _signals.queued:
+            _signals.pending = _signals.queued.pop()
 
 
 def run_until_signal(flow: Coroutine[Any, Any, T], run: Callable[[Coroutine[Any, Any, T]], T] = asyncio.run) -> T:

@@ -128,28 +128,3 @@ def test_feed_follow_prints_each_event_once_until_interrupted(access: Access) ->
         tail.send_signal(signal.SIGINT)
         assert tail.wait(DEADLINE_S) == 130
         assert (out.rest(), err.rest()) == ([], [])
-
-
-SIGNAL_WITHOUT_WAKEUP = """
-import signal
-from postseal.process import exiting_on_signal, run_until_signal
-
-async def flow():
-    set_wakeup_fd = signal.set_wakeup_fd
-
-    def interrupt(descriptor):
-        signal.set_wakeup_fd = set_wakeup_fd
-        signal.raise_signal(signal.SIGINT)
-        return set_wakeup_fd(descriptor)
-
-    with exiting_on_signal():
-        signal.set_wakeup_fd = interrupt
-
-run_until_signal(flow())
-"""
-
-
-def test_a_signal_at_the_end_of_printing_is_not_lost() -> None:
-    """Regression: `feed tail --follow` sometimes ignored Ctrl-C just after it had printed an event."""
-    command = [sys.executable, "-c", SIGNAL_WITHOUT_WAKEUP]
-    assert subprocess.run(command, check=False, timeout=DEADLINE_S).returncode == 130

@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import sys
+import threading
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -78,6 +79,7 @@ def main() -> None:
     """Run `postseal`, importing only the requested command."""
     sys.stderr = sys.stderr and SecretFilter(sys.stderr)  # pythonw has no stderr.
     _reset_inherited_state()
+    sys.unraisablehook = _repeat_lost_signal
     if (user := os.environ.pop("POSTSEAL_USER", None)) is not None:
         _switch_user(user)
     words = sys.argv[1:]
@@ -109,6 +111,22 @@ def _reset_inherited_state() -> None:
         for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__):
             if stream is None:
                 os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # noqa: FBT003 - it has no keywords
+
+
+def _repeat_lost_signal(lost: "sys.UnraisableHookArgs") -> None:
+    """Send a signal again if Python has discarded its exception, as it does in finalizers and in parts of an import."""
+    match lost.exc_value:
+        case KeyboardInterrupt():
+            number = signal.SIGINT
+        case SystemExit(code=int(code)) if code - 128 in signal.valid_signals():
+            number = code - 128
+        case _:
+            sys.__unraisablehook__(lost)
+            return
+    timer = threading.Timer(0.1, os.kill, [os.getpid(), number])  # An exception in this hook would be discarded too.
+    timer.daemon = True
+    with suppress(RuntimeError):  # The process is already exiting.
+        timer.start()
 
 
 def _switch_user(user: str) -> None:

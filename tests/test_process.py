@@ -210,3 +210,91 @@ with explaining_interruption(lambda: os.write(-1, b"unknown")), defer_signals():
     send_signal(signal.SIGHUP)
 """
     assert run_program(program) == (129, [])
+
+
+@pytest.mark.parametrize("library", ["asyncio", "uvloop"])
+@pytest.mark.parametrize("block", ["contextlib.nullcontext", "exiting_on_signal"])
+def test_a_signal_at_any_function_call_acts_exactly_once(library: str, block: str) -> None:
+    """Regression: while handlers were being replaced, a signal was lost, or acted twice and skipped the cleanup."""
+    program = f"""
+import contextlib, itertools, sys, postseal.process, {library}
+async def flow():
+    try:
+        with {block}():
+            pass
+        await asyncio.sleep(0)
+    finally:
+        if sys.exception():
+            for _ in range(5):
+                await asyncio.sleep(0)
+        steps.append("released")
+def on_call(frame, event, argument):
+    if event == "c_return" and is_armed and next(calls) == moment:
+        steps.append("sent")
+        send_signal()
+async def armed(work):
+    global is_armed
+    is_armed = True
+    try:
+        await work
+    finally:
+        is_armed = False
+for moment in itertools.count():
+    postseal.process._signals, calls, steps, is_armed = postseal.process._Signals(), itertools.count(), [], False
+    sys.setprofile(on_call)
+    try:
+        with defer_signals():
+            run_until_signal(flow(), lambda work: {library}.run(armed(work)))
+    except SystemExit as error:
+        steps.append(str(error.code))
+    if "sent" not in steps:
+        break
+    print(*sorted(steps))
+"""
+    code, lines = run_program(program)
+    assert (code, set(lines)) == (0, {"143 released sent"})
+
+
+def test_a_signal_just_before_blocking_output_exits() -> None:
+    program = """
+async def flow():
+    send_signal()
+    with exiting_on_signal():
+        print("never")
+run_until_signal(flow())
+"""
+    assert run_program(program) == (143, [])
+
+
+@pytest.mark.parametrize("library", ["asyncio", "uvloop"])
+def test_a_signal_to_another_thread_wakes_the_event_loop(library: str) -> None:
+    program = f"""
+import threading, {library}
+async def flow():
+    threading.Timer(0.1, signal.raise_signal, [signal.SIGTERM]).start()
+    await asyncio.Event().wait()
+run_until_signal(flow(), {library}.run)
+"""
+    assert run_program(program) == (143, [])
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_in_a_finalizer_still_stops_a_command(number: signal.Signals) -> None:
+    """Regression: a worker ignored a Ctrl-C that arrived during its imports."""
+    program = f"""
+import sys, time, postseal.cli
+class Garbage:
+    def __del__(self):
+        signal.raise_signal({number})
+def command(words):
+    Garbage()
+    time.sleep(20)
+signal.signal(signal.SIGINT, signal.default_int_handler)
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+postseal.cli._program = command
+try:
+    postseal.cli.main()
+except KeyboardInterrupt:
+    sys.exit(130)
+"""
+    assert run_program(program) == (128 + number, [])
