@@ -28,6 +28,7 @@ from postseal.database.access import Access
 from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives, start_or_join
 from postseal.database.pool import conninfo_for
 from postseal.delivery.push.secrets import load_deployment_key
+from postseal.logs import Throttle
 from postseal.process import _Signals, list_stop_signals
 from postseal.registry import presence
 
@@ -186,6 +187,14 @@ def own_signals() -> Iterator[None]:
         yield
     for number, handler in handlers.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def own_log_throttle() -> Iterator[None]:
+    """Keep an earlier test's error from suppressing the same log line."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("postseal.logs._repeated_errors", Throttle())
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -12,6 +12,7 @@ from postseal.delivery.worker import Worker, WorkerConfig
 from postseal.errors import Reason, Refusal, TenantFenced, Unavailable
 from postseal.http.responses import LOG_LINES_PER_S, MAX_LOG_LIMITS, Refusals
 from postseal.ingest.commit import CommitConnection
+from postseal.logs import logging_errors
 from postseal.metrics import Metrics
 
 pytestmark = pytest.mark.anyio
@@ -76,3 +77,12 @@ async def test_a_busy_tenant_hides_no_failed_batch(monkeypatch: pytest.MonkeyPat
             monkeypatch.setattr(worker, "_run_batch", AsyncMock(side_effect=Unavailable(why)))
             await worker._run_in_background([Mock(tenant="acme")])
     assert [line["why"] for line in logs] == [SHARE_USED, FAULT]
+
+
+async def test_a_background_loop_logs_a_lasting_error_once_for_each_tenant_and_cause():
+    errors = [("acme", SHARE_USED), ("acme", FAULT), ("other", FAULT)]
+    with capture_logs() as logs:
+        for tenant, why in errors * 3:
+            with logging_errors("intents_not_read", tenant=tenant):
+                raise Unavailable(why)
+    assert [(line["tenant"], line["why"]) for line in logs] == errors

@@ -58,6 +58,9 @@ class Throttle:
         return True
 
 
+_repeated_errors = Throttle()
+
+
 def _filter_libraries(throttle: Throttle, record: logging.LogRecord) -> bool:
     """Throttle each message of psycopg and OpenTelemetry. During an outage, they log every attempt."""
     if record.name.partition(".")[0] not in ("psycopg", "opentelemetry"):
@@ -169,11 +172,13 @@ def configure(level: str) -> None:
 
 @contextmanager
 def logging_errors(event: str, **context: object) -> Generator[None]:
-    """Log any error in the block as the warning `event`, and continue after the block."""
+    """Log any error in the block as the warning `event`, and continue after the block. Repeats are throttled."""
     try:
         yield
     except Exception as error:  # noqa: BLE001 - background work must outlive any error
-        _log.warning(event, **context, **cause_of(error))
+        fields = context | cause_of(error)
+        if _repeated_errors.admit(event=event, **fields):
+            _log.warning(event, **fields)
 
 
 def cause_of(error: BaseException) -> dict[str, object]:
