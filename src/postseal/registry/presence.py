@@ -69,17 +69,11 @@ WHERE p.tenant = a.tenant AND p.device = a.device AND (SELECT true FROM fences W
 # Changing a key is the remedy for a clone, so a key change clears `instances`, unless it is dated in the future.
 # The figures of a project that is no longer reported are erased, because they would keep its alerts firing.
 # A stall counts from `last_event_at`, so that time also advances while the events only wait for the next sync.
-# Without MATERIALIZED, a nested loop can repeat the filters for each of a device's up to 1,000 projects.
+# Each row looks up its project in `outboxes`. A join could compare all pairs of a device's up to 1,000 projects.
 WRITE_REPORT: LiteralString = """
 WITH allowed (projects) AS (
     SELECT %(own_projects)s::text[]
            || (SELECT left_projects FROM devices WHERE tenant = %(tenant)s AND device = %(device)s)
-), reported AS MATERIALIZED (
-    SELECT *, project = ANY (%(own_projects)s::text[]) AS is_member
-    FROM jsonb_to_recordset(%(outboxes)s::jsonb)
-         AS o (project text, waiting integer, oldest_age_s integer, rejected integer, blocked text, events jsonb,
-               awaits_sync boolean)
-    WHERE project = ANY ((TABLE allowed)::text[])
 ), key_change AS MATERIALIZED (
     SELECT coalesce(max(changed_at), '-infinity') AS changed_at FROM keys
     WHERE tenant = %(tenant)s AND device = %(device)s AND changed_at <= clock_timestamp()
@@ -87,24 +81,31 @@ WITH allowed (projects) AS (
     UPDATE presence
     SET client_version = NULL, disk_free_bytes = NULL, waiting = NULL, rejected = NULL, rejected_events = DEFAULT,
         blocked = NULL, oldest_waiting_at = NULL, lost_events = NULL
-    WHERE tenant = %(tenant)s AND device = %(device)s AND project <> ALL (%(projects)s::text[])
-      AND (waiting IS NOT NULL OR blocked IS NOT NULL) AND project = ANY ((TABLE allowed)::text[])
+    WHERE tenant = %(tenant)s AND device = %(device)s AND NOT %(outboxes)s::jsonb ? project
+      AND (waiting IS NOT NULL OR blocked IS NOT NULL) AND array_position((TABLE allowed), project) IS NOT NULL
 )
 UPDATE presence p
-SET reported_at = now(), client_version = CASE WHEN o.is_member THEN %(version)s END,
-    disk_free_bytes = CASE WHEN o.is_member THEN %(disk)s::bigint END,
-    lost_events = CASE WHEN o.is_member THEN %(lost)s::integer END,
-    waiting = o.waiting, rejected = o.rejected, rejected_events = o.events, blocked = o.blocked,
-    oldest_waiting_at = CASE WHEN o.waiting > 0 THEN now() - make_interval(secs => o.oldest_age_s) END,
-    last_event_at = CASE WHEN o.awaits_sync THEN now() ELSE p.last_event_at END,
-    instances = %(instance)s::text
-                || CASE WHEN p.reported_at > k.changed_at THEN (array_remove(p.instances, %(instance)s))[:31] END,
-    cloned_at = CASE WHEN NOT o.is_member THEN p.cloned_at
-                     WHEN o.blocked = 'sequence_conflict'
-                       OR (p.reported_at > k.changed_at AND %(instance)s = ANY (p.instances[2:]))
-                     THEN now() ELSE p.cloned_at END
-FROM reported o, key_change k
-WHERE p.tenant = %(tenant)s AND p.device = %(device)s AND p.project = o.project
+SET (reported_at, waiting, rejected, rejected_events, blocked,
+     client_version, disk_free_bytes, lost_events, oldest_waiting_at, last_event_at, instances, cloned_at) = (
+    SELECT now(), o.waiting, o.rejected, o.events, o.blocked,
+           CASE WHEN o.is_member THEN %(version)s END AS client_version,
+           CASE WHEN o.is_member THEN %(disk)s::bigint END AS disk_free_bytes,
+           CASE WHEN o.is_member THEN %(lost)s::integer END AS lost_events,
+           CASE WHEN o.waiting > 0 THEN now() - make_interval(secs => o.oldest_age_s) END AS oldest_waiting_at,
+           CASE WHEN o.awaits_sync THEN now() ELSE p.last_event_at END AS last_event_at,
+           %(instance)s::text || CASE WHEN p.reported_at > k.changed_at
+                                      THEN (array_remove(p.instances, %(instance)s))[:31] END AS instances,
+           CASE WHEN NOT o.is_member THEN p.cloned_at
+                WHEN o.blocked = 'sequence_conflict'
+                  OR (p.reported_at > k.changed_at AND %(instance)s = ANY (p.instances[2:]))
+                THEN now() ELSE p.cloned_at END AS cloned_at
+    FROM key_change k, jsonb_to_record(%(outboxes)s::jsonb -> p.project) AS o (
+        is_member boolean, waiting integer, oldest_age_s integer, rejected integer, blocked text, events jsonb,
+        awaits_sync boolean
+    )
+)
+WHERE tenant = %(tenant)s AND device = %(device)s AND %(outboxes)s::jsonb ? project
+  AND array_position((TABLE allowed), project) IS NOT NULL
 """
 WRITE_FAULT: LiteralString = """
 UPDATE presence SET blocked = %(fault)s
@@ -149,20 +150,19 @@ class Presence:
         self.on_seen(caller)
         activity = self._unwritten.pop((caller.tenant, caller.device or ""))
         activity.has_conflict = False  # The report says whether the device could resolve it.
-        outboxes: list[dict[str, Any]] = []
-        # Use one entry per project. A report that repeats a project would otherwise multiply its rejected events.
-        for outbox in {each.project: each for each in report.outboxes}.values():
-            if outbox.project in caller.projects:
-                events = [event for event in report.rejected_events if event.project == outbox.project]
-                outboxes.append(msgspec.structs.asdict(outbox) | {"events": events})
+        outboxes: dict[str, dict[str, Any]] = {}
+        for project, outbox in {each.project: each for each in report.outboxes}.items():
+            figures = msgspec.structs.asdict(outbox)
+            if project in caller.projects:
+                events = [event for event in report.rejected_events if event.project == project]
+                outboxes[project] = figures | {"is_member": True, "events": events}
             elif outbox.waiting:
-                outboxes.append(msgspec.structs.asdict(outbox) | {"events": [], "rejected": 0, "blocked": None})
+                outboxes[project] = figures | {"is_member": False, "events": [], "rejected": 0, "blocked": None}
         parameters = {
             "tenant": caller.tenant,
             "device": caller.device,
             "version": report.client_version,
             "instance": report.instance,
-            "projects": [outbox["project"] for outbox in outboxes],
             "own_projects": list(caller.projects),
             "disk": report.disk_free_bytes,
             "lost": report.lost_events,
