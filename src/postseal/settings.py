@@ -2,7 +2,8 @@
 
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -217,6 +218,19 @@ def load_settings(
         # Otherwise every push to a slow receiver would be cancelled and repeated until it is dead-lettered.
         raise StartupError("setting batch_timeout_s is not valid: it must be more than send_timeout_s")
     return settings
+
+
+def read_networks(setting: str, cidrs: Iterable[str]) -> tuple[IPv4Network | IPv6Network, ...]:
+    """Parse the CIDRs of a setting. Raises StartupError."""
+    try:
+        networks = tuple(map(ip_network, cidrs))
+    except ValueError as error:
+        raise StartupError(f"{setting}: {error}. Use CIDRs such as 10.20.0.0/16 or fd00::/8.") from None
+    for network in networks:  # Addresses are compared in their IPv4 form, so a mapped network would never match.
+        if isinstance(network, IPv6Network) and (mapped := network.network_address.ipv4_mapped):
+            ipv4 = f"{mapped}/{network.prefixlen - 96}"
+            raise StartupError(f"{setting}: a network is IPv4-mapped. Use CIDRs in their IPv4 form: {ipv4}.")
+    return networks
 
 
 def _from_file(file: Path) -> dict[str, Any]:

@@ -12,10 +12,10 @@ import pytest
 from ran import Cli
 from running import DEADLINE_S, started
 
-from postseal.delivery.push.addresses import read_networks
 from postseal.delivery.push.http import HttpSender, PushRequest
 from postseal.delivery.push.secrets import Scheme, for_receiver, make_secret
 from postseal.rules.delivery import Code
+from postseal.settings import read_networks
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, wrap
 

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable
 
 from starlette.types import Receive, Scope
 
-from postseal.delivery.push.addresses import read_networks
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.limits import IpAddress, current_caller, parse_address, pause_if_busy, peer_key
 from postseal.registry.authentication import LIMIT_SETS, VerifiedIdentity, caller_key
+from postseal.settings import read_networks
 
 UNKNOWN_PEER = "unknown"
 SHARES = 8

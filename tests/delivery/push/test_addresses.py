@@ -5,8 +5,9 @@ from random import Random
 
 import pytest
 
-from postseal.delivery.push.addresses import check_url, is_refused, read_networks
+from postseal.delivery.push.addresses import check_url, is_refused
 from postseal.errors import StartupError
+from postseal.settings import read_networks
 
 ANY = "0.0.0.0"  # noqa: S104 - nothing is bound to it
 SPECIAL = [

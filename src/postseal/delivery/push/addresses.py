@@ -16,7 +16,6 @@ from itertools import islice, zip_longest
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from postseal.errors import StartupError
 from postseal.limits import Cache
 from postseal.process import OUT_OF_RESOURCES
 
@@ -117,19 +116,6 @@ def _is_valid_host(host: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def read_networks(setting: str, cidrs: Iterable[str]) -> tuple[Network, ...]:
-    """Parse the CIDRs of a setting. Raises StartupError."""
-    try:
-        networks = tuple(map(ip_network, cidrs))
-    except ValueError as error:
-        raise StartupError(f"{setting}: {error}. Use CIDRs such as 10.20.0.0/16 or fd00::/8.") from None
-    for network in networks:  # Addresses are compared in their IPv4 form, so a mapped network would never match.
-        if isinstance(network, IPv6Network) and (mapped := network.network_address.ipv4_mapped):
-            ipv4 = f"{mapped}/{network.prefixlen - 96}"
-            raise StartupError(f"{setting}: a network is IPv4-mapped. Use CIDRs in their IPv4 form: {ipv4}.")
-    return networks
 
 
 def is_refused(address: Address, allowed: Sequence[Network] = (), denied: Sequence[Network] = ()) -> bool:

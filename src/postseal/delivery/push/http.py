@@ -45,7 +45,7 @@ from postseal.limits import paused
 from postseal.logs import Throttle, cause_of
 from postseal.process import OUT_OF_RESOURCES
 from postseal.rules.delivery import AttemptResult, Code
-from postseal.settings import Settings
+from postseal.settings import Settings, read_networks
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
 MAX_RETRY_AFTER_S = 604_800.0
@@ -443,8 +443,8 @@ def _explain_tls_error(error: ssl.SSLError, *, is_connected: bool) -> str | None
 def http_sender(settings: Settings, max_connections: int) -> HttpSender:
     """Build a sender from the settings. Raises StartupError."""
     return HttpSender(
-        allowed=addresses.read_networks("allowed_cidrs", settings.allowed_cidrs),
-        denied=addresses.read_networks("denied_cidrs", settings.denied_cidrs),
+        allowed=read_networks("allowed_cidrs", settings.allowed_cidrs),
+        denied=read_networks("denied_cidrs", settings.denied_cidrs),
         allow_http=settings.allow_http,
         proxy=settings.egress_proxy,
         proxy_resolves=settings.egress_proxy_resolves,
