@@ -106,7 +106,7 @@ def test_rejection_without_a_result_ends_the_wait(plane: Plane, device: Device, 
     assert commands.status(command).done  # The clock was set back.
     plane.query("UPDATE settlements SET settled_at = now() - interval '10 seconds' WHERE tenant = %s")
     assert commands.status(command).done
-    with pytest.raises(CommandRejected, match="is rejected: rejected"):
+    with pytest.raises(CommandRejected, match=r"is rejected$"):
         commands.result(command)
     device.sync()
     assert commands.status(command).code == "unknown_kind"

@@ -540,7 +540,7 @@ def test_a_project_that_the_device_left_is_not_blocked(
         device.send("acme.unknown", {}, project="gemini")
         assert device.sync().rejected == 1
     plane.enrol(home, "sensor", "apollo", adds_key=True)
-    assert "has left project gemini" in caplog.text
+    assert "has left the projects that the code omits: gemini." in caplog.text
     assert opened(home).sync().blocked == {}
 
 

@@ -34,13 +34,13 @@ from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.home import TRANSPORT, Condition, Home, condition_log, read_stamp_age_s
 from postseal.device.http import HttpClient, Session, is_allowed_url
 from postseal.device.identity import Identity, KeyStore, read_identity
+from postseal.device.logs import name_projects
 from postseal.device.repair import can_repair, list_losses
 from postseal.device.report import NO_RECEIVER, START_ADVICE, send_fault_from_snapshot
 from postseal.device.results import WAITING, Results
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.status import LATENCY, SYNC_ADVICE
 from postseal.device.store import Store
-from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
 from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Reason, Unreachable
 from postseal.private_files import exists, open_private

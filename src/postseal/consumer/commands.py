@@ -105,7 +105,8 @@ class CommandError(PostsealError):
         self.may_have_run = status.may_have_run
 
     def __str__(self) -> str:
-        return ": ".join(filter(None, (f"command {self.command} is {self.state}", self.code, self.text)))
+        code = None if self.code == self.state else self.code
+        return ": ".join(filter(None, (f"command {self.command} is {self.state}", code, self.text)))
 
 
 class CommandRejected(CommandError):

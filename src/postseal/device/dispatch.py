@@ -15,13 +15,12 @@ from postseal.device.commands import Command, Handlers, HandlerUnusable, fingerp
 from postseal.device.failures import Failures
 from postseal.device.handling import Watcher
 from postseal.device.home import Condition, Home
-from postseal.device.logs import log
+from postseal.device.logs import log, name_projects
 from postseal.device.outbox import Outbox
 from postseal.device.results import Result, Results, ResultsUnreadable, find_stored_result
 from postseal.device.sender import explain_blocked
 from postseal.device.settlements import Settlement
 from postseal.device.store import Store
-from postseal.device.sync import name_projects
 from postseal.device.system import uptime_s
 from postseal.device.trust import TrustedKeys
 from postseal.errors import HomeUnusable, OutboxFull, Reason, Refused

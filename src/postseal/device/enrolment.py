@@ -32,7 +32,7 @@ from postseal.device.identity import (
     read_identity,
     renewal_time_ms,
 )
-from postseal.device.logs import log
+from postseal.device.logs import log, name_projects
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.repair import PAGE, can_repair, discard_snapshot
 from postseal.device.responses import ForeignResponse, Response, advise_on_request
@@ -620,10 +620,9 @@ def _save(
     row = asdict(identity) | {"one": 1, "generation": generation, "trusted": trusted}
     insert = f"REPLACE INTO device ({', '.join(row)}) VALUES ({', '.join('?' * len(row))})"  # noqa: S608 - field names
     database.execute(insert, list(row.values()))
-    for [project] in database.execute("SELECT project FROM streams WHERE open").fetchall():
-        if project not in next_sequences:
-            advice = "If the service was restored, enrol again with all projects, so that it gets their lost events."
-            log.warning("this device has left project %s, because the code does not include it. %s", project, advice)
+    if left := {each for [each] in database.execute("SELECT project FROM streams WHERE open")} - next_sequences.keys():
+        advice = "If the service was restored, enrol again with all projects, so that it gets their lost events."
+        log.warning("this device has left the projects that the code omits: %s. %s", name_projects(left), advice)
     database.execute(BLOCK_WITHDRAWN)
     database.execute("UPDATE streams SET open = 0")
     if reset:

@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -11,6 +11,13 @@ from postseal.device.system import forward_exit, is_interruption, thread_state
 from postseal.sensitive import hide_locals
 
 MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper records would repeat that without end.
+MAX_SHOWN_PROJECTS: Final = 10
+
+
+def name_projects(projects: Collection[str]) -> str:
+    """List projects in a message. A device can have a thousand."""
+    shown = ", ".join(sorted(projects)[:MAX_SHOWN_PROJECTS])
+    return f"{shown} and {more} more" if (more := len(projects) - MAX_SHOWN_PROJECTS) > 0 else shown
 
 
 def get_logger(name: str) -> logging.Logger:

@@ -34,13 +34,13 @@ from postseal.device.handling import CANCEL_ADVICE, Attempt, end_overdue_orphan
 from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import KEYRING_ADVICE, Renewer, is_waiting_for_keyring, read_identity
+from postseal.device.logs import name_projects
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import Results, prune_received
 from postseal.device.sender import fetch_stream
 from postseal.device.settlements import Settlement, Settlements
 from postseal.device.store import Store
-from postseal.device.sync import name_projects
 from postseal.device.system import is_interruption, start_timer, uptime_s
 from postseal.device.trust import TrustedKeys
 from postseal.errors import RETRIES, DeviceError, Reason, RequestLost, Unreachable

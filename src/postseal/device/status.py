@@ -28,6 +28,7 @@ from postseal.device.home import (
 )
 from postseal.device.http import NEW_CODE
 from postseal.device.identity import REFUSALS, Identity, KeyStore, read_identity
+from postseal.device.logs import name_projects
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.repair import past_repairs
 from postseal.device.report import read_saved_state
@@ -35,7 +36,6 @@ from postseal.device.results import WAITING
 from postseal.device.sender import rejected_condition
 from postseal.device.space import RESERVE_BYTES
 from postseal.device.store import Store
-from postseal.device.sync import name_projects
 from postseal.errors import (
     NEXT_RUN_RETRIES,
     RETRIES,

@@ -27,6 +27,7 @@ from postseal.device.database import Unrepairable
 from postseal.device.home import Conditions, Home, stamp
 from postseal.device.http import Backoff, HttpClient, upkeep_pause_s
 from postseal.device.identity import KEYRING_ADVICE, KeyStore, Kinds, Renewer, is_waiting_for_keyring
+from postseal.device.logs import name_projects
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.responses import naming_request
 from postseal.device.sender import BLOCKED, Job, Sender, SyncReport, explain_blocked, fetch_stream
@@ -44,13 +45,6 @@ RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # The interval after a failed request, because a restore interrupts the service.
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
 MAX_JOBS: Final = 200  # Each has a connection, and a process often has only 1,024 descriptors.
-MAX_SHOWN_PROJECTS: Final = 10
-
-
-def name_projects(projects: Collection[str]) -> str:
-    """List projects in a message. A device can have a thousand."""
-    shown = ", ".join(sorted(projects)[:MAX_SHOWN_PROJECTS])
-    return f"{shown} and {more} more" if (more := len(projects) - MAX_SHOWN_PROJECTS) > 0 else shown
 
 
 def _abandon(jobs: Collection[Job], conditions: Conditions) -> None:
