@@ -82,15 +82,19 @@ class Background:
                 self._on_abort()
             upkeep = self._workers().upkeep
             _join(upkeep.thread, lambda: upkeep.http, self._find_deadline_s(active_s), self.aborting.set)
-        except BaseException:  # After Ctrl-C, the threads end by themselves.
-            for event in (self.draining, self.flushing, self.aborting):
-                event.set()
-            self._workers().receiver.abort_downloads()
-            for http in (self._workers().down, self._workers().upkeep.http):
-                http.abort()
+        except BaseException:
+            self.abandon()
             raise
         finally:
             self._store.is_stopping = False
+
+    def abandon(self) -> None:
+        """Make the threads end by themselves, without waiting for them. Call this after Ctrl-C."""
+        for event in (self.draining, self.flushing, self.aborting):
+            event.set()
+        self._workers().receiver.abort_downloads()
+        for http in (self._workers().down, self._workers().upkeep.http):
+            http.abort()
 
     def _stop_receiver(self, has_raised: bool, active_s: float) -> float:
         """End the receiver. Return the time at which its last handler ended, or `active_s` if none was running."""

@@ -367,13 +367,18 @@ class Device:
         threads = background.Background(self._wakeup, self._store, lambda: self._workers, self._report_interruption)
         if handler is None or self._home.is_locked("receiving"):
             threads.served.set()
-        threads.sender = threads.start(partial(threads.send, self._sync, self.outbox))
-        if handler is not None:
-            try:
+        sender = None
+        try:
+            threads.sender = sender = threads.start(partial(threads.send, self._sync, self.outbox))
+            if handler is not None:
                 threads.receiver = threads.start(partial(threads.receive, self._receive, handler))
-            except Unreachable:
+        except Unreachable:
+            if sender:
                 threads.stop(has_raised=True)
-                raise
+            raise
+        except BaseException:
+            threads.abandon()
+            raise
         self._background = threads
         return threads.stop
 

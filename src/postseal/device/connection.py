@@ -125,7 +125,12 @@ class TlsCache:
     def get(self) -> ssl.SSLContext:
         """Return a recent context. Raises OSError and Unreachable."""
         with self._locks.setdefault(os.getpid(), threading.RLock()):
-            if self._context is None or _is_replaced(self._context) or time.monotonic() >= self._expires_s:
+            # Gevent may have replaced the class since the context was created.
+            if (
+                not isinstance(self._context, ssl.SSLContext)
+                or _is_replaced(self._context)
+                or time.monotonic() >= self._expires_s
+            ):
                 self._context, self._expires_s = _create_tls_context(), time.monotonic() + TLS_CACHE_S
             return self._context
 

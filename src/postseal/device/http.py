@@ -519,7 +519,7 @@ class HttpClient:
                         on_progress(0 if is_problem or len(raw) > credit_bytes else len(part))
                 if len(raw) > self.max_response_bytes or response.length:
                     raise http.client.IncompleteRead(b"")
-            if response.will_close:
+            if response.will_close or system.has_thread_bound_sockets():
                 self.connection.disconnect()
             parsed = self._parse(
                 response.status, response.headers, responses.decompress(response, bytes(raw), self.max_response_bytes)

@@ -11,6 +11,7 @@ from postseal.device.system import forward_exit, is_interruption, thread_state
 from postseal.sensitive import hide_locals
 
 MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper records would repeat that without end.
+HANDLER_WAIT_S: Final = 5.0  # If a handler stays busy for longer, the record goes to stderr.
 MAX_SHOWN_PROJECTS: Final = 10
 
 
@@ -51,7 +52,10 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
             if record.exc_info and (logged := record.exc_info[1]) is not None:
                 hide_locals(logged)
                 record.exc_info = (type(logged), logged, logged.__traceback__)
-            type(logger).handle(logger, record)
+            if threading.current_thread() is threading.main_thread() or _wait_for_handlers(logger, record):
+                type(logger).handle(logger, record)
+            elif logging.lastResort and logger.filter(record):
+                logging.lastResort.handle(record)
         except BaseException as error:
             if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
                 raise  # A signal handler may be ending the program.
@@ -61,6 +65,18 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
                 logging.Handler().handleError(record)
         finally:
             state["depth"] = depth
+
+
+def _wait_for_handlers(logger: logging.Logger | None, record: logging.LogRecord) -> bool:
+    """Return whether the record's handlers become free. A handler that syncs or closes may wait for this thread."""
+    while logger:
+        for handler in logger.handlers:
+            if (lock := getattr(handler, "lock", None)) and record.levelno >= handler.level:
+                if not lock.acquire(timeout=HANDLER_WAIT_S):
+                    return False
+                lock.release()
+        logger = logger.parent if logger.propagate else None
+    return True
 
 
 log: Final = get_logger("postseal.device")

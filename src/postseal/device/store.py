@@ -134,7 +134,7 @@ class Store:
         self._connection: sqlite3.Connection | None = None
         self._checksum = Checksum()
         self.owner: Owner | None = None  # At the start of the latest transaction.
-        self._thread = threading.local()
+        self._inside_key = f"is_inside_{id(self)}"  # In the state of a thread that runs an operation.
         self._is_closed = self._was_intact = False
         self._damaged_inode: Inode = None  # The file whose repair waits for free space.
         self._pid = os.getpid()  # The only process that may use or close the connection.
@@ -152,6 +152,9 @@ class Store:
 
     def close(self) -> None:
         """Close the database permanently."""
+        if self._is_inside():  # A signal handler has interrupted an operation, which disconnects at its end.
+            self._is_closed = True
+            return
         self._rescue_wal()
         with self._lock:
             self._is_closed = True
@@ -159,7 +162,7 @@ class Store:
 
     def disconnect_if_idle(self) -> None:
         """Close the connection until the next operation. This never waits, so a finaliser can call it."""
-        if not getattr(self._thread, "is_inside", False) and self._lock.acquire(blocking=False):
+        if not self._is_inside() and self._lock.acquire(blocking=False):
             try:
                 self._disconnect()
             finally:
@@ -579,6 +582,9 @@ class Store:
         if self._pid != os.getpid():
             problem = "this process was forked inside a transaction, or without Python's fork hooks"
             raise HomeUnusable(problem, "Exit it, and open the Device only after the fork. In uWSGI, set `lazy-apps`.")
+        if _has_lost_descriptors():
+            problem = "the application has closed the file descriptors of an open Device"
+            raise HomeUnusable(problem, "Exit it, and open the Device only after the process has become a daemon.")
 
     def _is_writable(self) -> bool:
         """The database is not opened for this check, because closing it would release SQLite's locks."""
@@ -626,6 +632,7 @@ class Store:
         # SQLite would treat an empty file as a new database and delete its WAL.
         if self.inode is None or file_size(self._file) < repair.PAGE:
             raise Damaged
+        _sentinel.open()
         _connected_stores.add(self)
         self._must_keep_wal = True  # Until the checks below have passed.
         with ExitStack() as stack:
@@ -671,7 +678,9 @@ class Store:
         return connection
 
     def _disconnect(self) -> None:
-        if self._connection is not None and self._pid == os.getpid():
+        if self._connection is not None and _has_lost_descriptors():
+            system.keep_forever(self._connection)  # Closing would write to the wrong files, and delete the WAL.
+        elif self._connection is not None and self._pid == os.getpid():
             connection, self._connection = self._connection, None
             with closing(connection), suppress(sqlite3.DatabaseError, UnicodeDecodeError, DeviceError):
                 keeps_wal = self._must_keep_wal and file_size(self._wal) and file_inode(self._file) == self.inode
@@ -693,12 +702,13 @@ class Store:
     def _repair_on_damage(self) -> Generator[None]:
         """Enclose an operation and its locks. The operation's log records appear afterwards."""
         self._require_usable()
-        if getattr(self._thread, "is_inside", False):
+        if self._is_inside():
             problem = "a signal handler interrupted another call of this device, so nothing was done"
             raise DeviceError(problem, "Set a flag in the signal handler, and make the call after it returns.")
+        state = system.thread_state()
         with _deferring_log():
             try:
-                self._thread.is_inside = True
+                state[self._inside_key] = True
                 yield
             except Damaged as damaged:
                 self._must_keep_wal = True  # The repair may fail before it has moved the files.
@@ -715,7 +725,12 @@ class Store:
                         self._disconnect()
                 raise Repaired(f"{self._file} was damaged and is repaired", "Try again.") from None
             finally:
-                self._thread.is_inside = False
+                state.pop(self._inside_key, None)
+                if self._is_closed:  # See `close`.
+                    self.disconnect_if_idle()
+
+    def _is_inside(self) -> bool:
+        return self._inside_key in system.thread_state()
 
     def _repair(self) -> None:
         if not repair.can_repair(self._file):
@@ -775,7 +790,13 @@ _stores: Final = WeakSet[Store]()
 _connected_stores: Final = set[Store]()
 # Closing any descriptor of a database would release the locks that SQLite holds on it in this process.
 _kept_descriptors: Final[dict[Inode, int]] = {}
+_sentinel: Final = system.SentinelDescriptor()
 system.register_at_fork(before=Store.before_fork, after_in_child=Store.after_fork)
+
+
+def _has_lost_descriptors() -> bool:
+    """Whether SQLite's descriptors may now belong to other files. A new connection would share some of them."""
+    return bool(_connected_stores) and not _sentinel.is_open()
 
 
 @atexit.register

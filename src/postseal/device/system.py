@@ -162,6 +162,9 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
         except BaseException as error:
             if not forward_exit(error):
                 raise
+        finally:
+            if has_thread_bound_sockets():
+                sys.modules["gevent"].get_hub().destroy()  # The thread's event loop would keep its descriptors.
 
     timer = threading.Timer(delay_s, hides_locals(run))
     timer.daemon = True
@@ -194,18 +197,28 @@ def call_within(timeout_s: float | None, function: Callable[[], T], late: Except
     return result.result()
 
 
+def _is_patched_by_gevent(module: str) -> bool:
+    # Another thread may still be importing gevent.
+    is_patched = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
+    return bool(is_patched and is_patched(module))
+
+
 def forward_exit(error: BaseException) -> bool:
     """Under gevent, raise SystemExit or KeyboardInterrupt in the main greenlet. Return whether that applies.
 
     A signal handler runs in the current greenlet. `threading` would discard its exception before gevent sees it.
     """
-    monkey = sys.modules.get("gevent.monkey")
-    if not (isinstance(error, SystemExit | KeyboardInterrupt) and monkey and monkey.is_module_patched("threading")):
+    if not (isinstance(error, SystemExit | KeyboardInterrupt) and _is_patched_by_gevent("threading")):
         return False
     hide_locals(error)
     gevent = sys.modules["gevent"]
     gevent.kill(gevent.get_hub().parent, error)
     return True
+
+
+def has_thread_bound_sockets() -> bool:
+    """Whether gevent has patched sockets but not threads. Each thread then has an event loop that owns its sockets."""
+    return _is_patched_by_gevent("socket") and not _is_patched_by_gevent("threading")
 
 
 def thread_state() -> dict[str, Any]:
@@ -497,6 +510,39 @@ def find_write_errno(folder: Path) -> int | None:
         except OSError as error:
             return error.errno
     return None
+
+
+class SentinelDescriptor:
+    """An unused pipe that shows whether the application has closed all descriptors, as daemon libraries do."""
+
+    def __init__(self) -> None:
+        self._opened: tuple[int, os.stat_result] | None = None
+
+    def open(self) -> None:
+        """Open the pipe unless it is open. Raises OSError."""
+        if not self.is_open():
+            other_end, descriptor = os.pipe()
+            os.close(other_end)
+            self._opened = descriptor, os.fstat(descriptor)
+
+    def is_open(self) -> bool:
+        """Whether the descriptor still refers to the pipe."""
+        if not (opened := self._opened):
+            return False
+        try:
+            return os.path.samestat(os.fstat(opened[0]), opened[1])
+        except OSError as error:
+            if error.errno != errno.EBADF:
+                raise
+            return False
+
+
+def keep_forever(value: object) -> None:
+    """Keep Python from finalising an object, even when the process exits."""
+    with suppress(ImportError):
+        import ctypes  # noqa: PLC0415 - it is slow to import, and small builds of Python lack it
+
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
 
 
 def lacks_descriptors(count: int) -> bool:

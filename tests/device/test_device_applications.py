@@ -1,0 +1,119 @@
+"""The device inside applications that close descriptors, use gevent, or use it from log and signal handlers."""
+
+import logging
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+from plane import NewThreads, Opened, Plane, run_program, send
+
+from postseal.device import Device, HomeUnusable, background, logs
+from until import WAIT_LIMIT_S, until
+
+CLOSES_ALL_DESCRIPTORS = """
+device = Device(home)
+send(device, 1)
+os.closerange(3, 256)
+for _ in range(10):
+    os.open(f"{home}.log", os.O_RDWR | os.O_CREAT)
+for call in (lambda: send(device, 2), lambda: Device(home)):
+    try:
+        call()
+    except HomeUnusable as error:
+        print(error)
+"""
+
+
+@pytest.mark.parametrize("end", ["", "device.close()"])
+def test_a_daemon_that_closes_all_descriptors_loses_no_event(plane: Plane, home: Path, opened: Opened, end: str):
+    """Regression: `send` succeeded, but SQLite wrote the events into the application's next file."""
+    assert run_program(home, CLOSES_ALL_DESCRIPTORS + end).count("has closed the file descriptors") == 2
+    assert Path(f"{home}.log").read_bytes() == b""
+    opened(home).sync()
+    assert plane.numbers("sensor") == [1]
+
+
+def test_greenlets_share_a_device_from_before_the_patch(plane: Plane, home: Path):
+    """Gunicorn patches its workers after it has preloaded the application."""
+    code = """
+import gevent, gevent.monkey
+device = Device(home)
+gevent.monkey.patch_all()
+with device._store._file_lock.hold(1, 1):
+    greenlets = [gevent.spawn(send, device, number) for number in (1, 2)]
+    gevent.sleep(0)
+gevent.joinall(greenlets, raise_error=True)
+device.sync()
+"""
+    run_program(home, code)
+    assert sorted(plane.numbers("sensor")) == [1, 2]
+
+
+def test_a_tls_context_from_before_the_patch_is_replaced(home: Path):
+    code = """
+import gevent.monkey
+from postseal.device.connection import TlsCache
+(cache := TlsCache()).get()
+gevent.monkey.patch_all()
+print(type(cache.get()).__module__)
+"""
+    assert run_program(home, code) == "gevent.ssl\n"
+
+
+def test_patched_sockets_work_in_real_threads_and_leave_no_descriptor(plane: Plane, home: Path):
+    """Importing grequests patches Python in this way."""
+    code = """
+import gevent.monkey, threading
+gevent.monkey.patch_all(thread=False, select=False)
+device = Device(home)
+for number in range(4):
+    send(device, number)
+    device.sync()
+    for thread in threading.enumerate():
+        if isinstance(thread, threading.Timer):
+            thread.join()
+    print(len(os.listdir("/proc/self/fd")))
+"""
+    _, second, _, last = map(int, run_program(home, code).split())
+    assert last <= second
+    assert plane.numbers("sensor") == [0, 1, 2, 3]
+
+
+def test_a_log_handler_can_wait_for_a_thread_that_logs(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    """Regression: `logging.shutdown` locks a handler while it closes, so ending its `connected()` block hung."""
+    monkeypatch.setattr(logs, "HANDLER_WAIT_S", 0.01)
+    monkeypatch.setattr(logging.getLogger("postseal"), "handlers", [handler := logging.StreamHandler()])
+    assert handler.lock
+    with handler.lock:
+        (thread := threading.Thread(target=logs.log.warning, args=["offline"])).start()
+        thread.join(WAIT_LIMIT_S)
+        assert capsys.readouterr().err == "offline\n"
+
+
+def test_ctrl_c_at_the_start_of_a_block_ends_its_threads(
+    device: Device, monkeypatch: pytest.MonkeyPatch, new_threads: NewThreads
+):
+    start = background.Background.start
+
+    def start_and_interrupt(*arguments: Any) -> None:
+        start(*arguments)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(background.Background, "start", start_and_interrupt)
+    with pytest.raises(KeyboardInterrupt), device.connected(print):
+        pass
+    until(lambda: "postseal" not in [thread.name for thread in new_threads()])
+
+
+def test_closing_in_a_signal_handler_lets_the_running_send_finish(
+    device: Device, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(device, "_require_same_tenant", device.close)  # `send` calls this in its transaction.
+    send(device, 1)
+    assert device._store._connection is None
+    with pytest.raises(HomeUnusable, match="was closed"):
+        send(device, 2)
+    assert len(opened(home).outbox.entries("pending")) == 1
