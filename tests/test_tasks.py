@@ -1,12 +1,14 @@
 """Background tasks."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from structlog.testing import CapturingLogger
 
-from postseal.errors import TaskCrashed
+from postseal.errors import TaskCrashed, Unavailable
 from postseal.tasks import in_background, repeating
+from postseal.threads import run_in_thread
 from until import WAIT_LIMIT_S, until_async
 
 pytestmark = pytest.mark.anyio
@@ -47,3 +49,10 @@ async def test_a_crash_ends_the_block(error: type[BaseException], monkeypatch: p
         async with in_background(crash(), asyncio.sleep(3600)):
             await asyncio.sleep(WAIT_LIMIT_S)
     assert [call.kwargs["error"] for call in log.calls] == [error.__name__]
+
+
+async def test_a_call_at_the_limit_on_threads_says_what_to_do(monkeypatch: pytest.MonkeyPatch):
+    with monkeypatch.context() as patched:
+        patched.setattr("threading.Thread.start", Mock(side_effect=RuntimeError("can't start new thread")))
+        with pytest.raises(Unavailable, match="ulimit -u"):
+            await run_in_thread(print)

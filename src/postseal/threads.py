@@ -7,11 +7,16 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import TypeVar
 
+from postseal.errors import Unavailable
+
 T = TypeVar("T")
 
 
 def run_in_thread(work: Callable[[], T], *, daemon: bool = True) -> asyncio.Future[T]:
-    """Start `work` in a new thread. Long requests would exhaust asyncio's executor and delay the exit."""
+    """Start `work` in a new thread, or raise Unavailable.
+
+    Long requests would exhaust asyncio's executor and delay the exit.
+    """
     future = Future[T]()
     future.set_running_or_notify_cancel()
 
@@ -21,5 +26,9 @@ def run_in_thread(work: Callable[[], T], *, daemon: bool = True) -> asyncio.Futu
         except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
             future.set_exception(error)
 
-    threading.Thread(target=copy_context().run, args=[run], name="postseal", daemon=daemon).start()
+    try:
+        threading.Thread(target=copy_context().run, args=[run], name="postseal", daemon=daemon).start()
+    except RuntimeError as error:
+        advice = "Make fewer calls at once, or raise the limit on threads: `ulimit -u` or TasksMax."
+        raise Unavailable(f"The call needs a thread: {error}. {advice}") from None
     return asyncio.wrap_future(future)
