@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import signal
 from contextlib import closing
 from dataclasses import replace
@@ -19,6 +20,7 @@ from own_server import own_server
 from postseal.database import access as module
 from postseal.database.access import Access, Reaper, open_access
 from postseal.database.embedded import Disk, Home
+from postseal.database.migrate import migrate
 from postseal.database.pool import Part, connect
 from postseal.private_files import replace_private
 from postseal.recovery.cells import allow_long_work
@@ -244,3 +246,29 @@ def test_a_serializable_transaction_of_an_application_is_left_alone(access: Acce
         application.execute("SELECT FROM postseal.tenants")
         check(reaper, access, 0)
         assert logs == []
+
+
+@pytest.mark.new_database
+@pytest.mark.parametrize(("fault", "advice"), [("privilege", "pg_terminate_backend"), ("login", "can connect")])
+def test_a_reaper_that_cannot_work_says_so_once(
+    access: Access, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str, advice: str
+):
+    monkeypatch.setattr(module, "CHECK_EVERY_S", 0.01)
+    monkeypatch.setattr(module, "connect", attempts := Mock(wraps=connect))
+    with as_owner(access) as owner:
+        owner.execute("RESET ROLE; REVOKE EXECUTE ON FUNCTION pg_terminate_backend FROM PUBLIC")
+    reaper = Reaper(replace(access, passfile=tmp_path / "missing") if fault == "login" else access, log := Mock())
+    with psycopg.connect(access.of(Part.ADMIN)) as client, reaper.running(as_owner=False):
+        client.execute("SELECT 1")
+        until(lambda: attempts.call_count > 3)
+    [warning] = log.warning.call_args_list
+    assert (warning.args, advice in warning.kwargs["advice"]) == (("database_sessions_unchecked",), True)
+
+
+def test_a_migration_sends_each_query_as_one_message(access: Access, tmp_path: Path):
+    """Regression: a stall before the Sync message kept a table locked. The service cannot end the owner's sessions."""
+    with (tmp_path / "trace").open("w") as file, module.connect_at_startup(access.owner) as connection:
+        connection.pgconn.trace(file.fileno())
+        migrate(connection, access.prefix, access.passfile)
+        connection.pgconn.untrace()
+    assert set(re.findall(r"\tF\t\d+\t(\w+)", (tmp_path / "trace").read_text())) == {"Query"}

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import os
 import select
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -192,3 +193,16 @@ def test_the_guard_runs_no_function_of_another_schema(access: Access):
     with psycopg.connect(access.owner, autocommit=True) as guard:
         guard.execute("CREATE FUNCTION public.concat_ws(text, timestamptz, bigint) RETURNS text RETURN 1 / 0")
         guard.execute(watchdog.GUARD.format(pid="0", after_s="1", every_s="1"))
+
+
+def test_the_server_ends_a_command_that_froze_at_the_end_of_a_result(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """The session is already `idle in transaction` when it writes the last bytes, and no timeout ends that write."""
+    monkeypatch.setattr(watchdog, "FROZEN_AFTER_S", 0.1)
+    monkeypatch.setattr(watchdog, "GUARD_EVERY_S", 0.02)
+    select_state, query = "SELECT state, wait_event FROM pg_stat_activity WHERE pid = %s", b"SELECT repeat('x', 7000)\0"
+    with as_owner(access) as owner, closing(psycopg.connect(access.owner)) as client:
+        [pid] = client.execute("SELECT pg_backend_pid()")
+        os.write(client.fileno(), (b"Q" + (4 + len(query)).to_bytes(4) + query) * 2_000)
+        until(lambda: owner.execute(select_state, pid).fetchone() == ("idle in transaction", "ClientWrite"))
+        with watchdog.watching(client, access.owner):
+            until(lambda: not owner.execute(select_state, pid).rowcount)

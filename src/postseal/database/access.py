@@ -50,7 +50,7 @@ from postseal.database.transaction import (
     within_deadline,
 )
 from postseal.errors import StartupError, Unavailable, WritesRefused
-from postseal.logs import logging_errors
+from postseal.logs import Throttle, logging_errors
 from postseal.process import exit_if_signalled
 from postseal.settings import Settings
 
@@ -222,7 +222,9 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
             # In a thread, because the caller may be in an event loop.
             with ThreadPoolExecutor(1) as thread:
                 located = thread.submit(lambda: asyncio.run(Session.locate(conninfo))).result()
-            connection = stack.enter_context(psycopg.connect(located, autocommit=True))
+            # A ClientCursor sends each query as one message. No idle timeout runs between the messages of a query.
+            connection = psycopg.connect(located, autocommit=True, cursor_factory=psycopg.ClientCursor)
+            stack.enter_context(connection)
             with limiting_wait(connection):
                 [row] = connection.execute(f"{SET_CATALOG_PATH}; {SET_UP}").set_result(-1)
                 require_target(conninfo, connection.info, set_up := SetUp.of(row))
@@ -314,6 +316,12 @@ FROM sessions
 WHERE is_blocking OR login_locks > %(max_locks)s::bigint AND locks > current_setting('max_locks_per_transaction')::int
 """
 
+CONNECTION_ADVICE = "A frozen process may keep its locks until this process can connect as the role."
+CATALOG_ADVICE = (
+    "A frozen process may keep its locks. Check that postseal's roles may use pg_locks, pg_stat_activity, "
+    "pg_stat_progress_copy and pg_terminate_backend."
+)
+
 
 class Reaper:
     """Terminates sessions whose client froze in a transaction. The transaction rolls back.
@@ -331,6 +339,7 @@ class Reaper:
         self._log = log
         self._transactions: set[tuple[str, str]] | None = None
         self._why_unchecked: dict[str, str] = {}
+        self._failures = Throttle(every_s=600)
         self._is_tracked = True
         self._waiting_since_s: dict[str, float] = {}
         self._terminated_s: dict[str, float] = {}  # Infinite once the session is reported as stuck.
@@ -351,9 +360,21 @@ class Reaper:
     def _run(self, conninfo: str, stop: threading.Event) -> None:
         with asyncio.Runner() as runner:  # A new loop for each attempt would need free descriptors.
             while not stop.wait(CHECK_EVERY_S):
-                # The rest of the process already reports a database that is unreachable.
-                with logging_errors("task_failed", task="reaper"), suppress(Unavailable, psycopg.Error, OSError):
-                    runner.run(self._watch(conninfo, stop))
+                with logging_errors("task_failed", task="reaper"), suppress(Unavailable, OSError):
+                    try:
+                        runner.run(self._watch(conninfo, stop))
+                    except psycopg.Error as error:
+                        self._report_failure(conninfo, error)
+
+    def _report_failure(self, conninfo: str, error: psycopg.Error) -> None:
+        if not isinstance(error, psycopg.OperationalError):
+            why, advice = type(error).__name__, CATALOG_ADVICE
+        elif error.sqlstate is None:
+            why, advice = explain_connect_error(conninfo, error), CONNECTION_ADVICE
+        else:
+            return  # The server has ended the session or the statement. The next attempt follows in a second.
+        if self._failures.admit(why=why):
+            self._log.warning("database_sessions_unchecked", why=why, advice=advice)
 
     async def _watch(self, conninfo: str, stop: threading.Event) -> None:
         # Planning these queries takes longer than running them. The embedded database has no pooler.
@@ -396,8 +417,7 @@ class Reaper:
         except psycopg.OperationalError as error:
             if (why := explain_connect_error(conninfo, error)) != self._why_unchecked.get(role):
                 self._why_unchecked[role] = why
-                advice = "A frozen process may keep its locks until this process can connect as the role."
-                self._log.warning("database_sessions_unchecked", role=role, why=why, advice=advice)
+                self._log.warning("database_sessions_unchecked", role=role, why=why, advice=CONNECTION_ADVICE)
             return []
         self._why_unchecked.pop(role, None)
         return waiting

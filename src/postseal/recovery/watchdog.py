@@ -47,7 +47,7 @@ BEGIN
     LOOP
         SET LOCAL search_path = pg_catalog, pg_temp;
         SELECT concat_ws(' ', a.state_change, c.bytes_processed),
-               a.state = 'active' AND a.wait_event IN ('ClientRead', 'ClientWrite')
+               a.wait_event = 'ClientWrite' OR (a.wait_event = 'ClientRead' AND a.state = 'active')
         INTO progress, is_waiting
         FROM pg_stat_activity a LEFT JOIN pg_stat_progress_copy c USING (pid)
         WHERE a.pid = {pid} AND a.usename = session_user AND a.pid <> pg_backend_pid();
