@@ -442,3 +442,13 @@ def test_a_fleet_code_expires_at_a_time_or_after_a_duration(on_database: Cli) ->
     assert on_database(*words).code == on_database(*words, "--expires-in", 1, "--expires-at", "2099-01-01").code == 2
     created = on_database(*words, "--expires-in", 86_400, "--json").document
     assert created["expiresAtMs"] / 1000 == pytest.approx(time.time() + 86_400, abs=3600)
+
+
+@pytest.mark.new_database
+def test_migrate_says_how_to_return_a_table_to_its_owner(on_database: Cli, access: Access) -> None:
+    with as_owner(access) as owner:
+        owner.execute("RESET ROLE; ALTER TABLE tenants OWNER TO pg_monitor")
+        refused = on_database("migrate")
+        assert refused.code == 1
+        owner.execute(refused.err.split("`")[1].encode())
+    assert on_database("migrate").code == 0

@@ -193,6 +193,11 @@ SCHEMA_CHANGES = [
         "REINDEX TABLE identities",
         "`REINDEX TABLE postseal.identities`",
     ),
+    (
+        "RESET ROLE; ALTER TABLE tenants OWNER TO pg_monitor",
+        "ALTER TABLE tenants OWNER TO postseal_owner",
+        "`ALTER TABLE postseal.tenants OWNER TO <role_prefix>_owner`",
+    ),
     ("ALTER SCHEMA postseal RENAME TO gone", "ALTER SCHEMA gone RENAME TO postseal", "then restore a backup"),
     (
         "ALTER SCHEMA postseal OWNER TO postgres",

@@ -164,9 +164,11 @@ def has_own_schema(connection: psycopg.Connection, prefix: str) -> bool:
 
 
 async def find_wrong_owner(connection: Connection) -> str | None:
-    """The remedy if the schema belongs to a role that no migration created; otherwise None."""
-    is_wrong = (await connection.execute(FIND_WRONG_OWNER)).rowcount
-    return WRONG_OWNER.format(prefix="<role_prefix>") if is_wrong else None
+    """The remedy if the schema or a table belongs to a role that no migration created; otherwise None."""
+    if (await connection.execute(FIND_WRONG_OWNER)).rowcount:
+        return WRONG_OWNER.format(prefix="<role_prefix>")
+    row = await (await connection.execute(GIVEN_AWAY, _listed_tables())).fetchone()
+    return WRONG_TABLE_OWNER.format(table=row[0], prefix="<role_prefix>") if row else None
 
 
 def migrate(
@@ -467,6 +469,19 @@ ORDER BY 1
 """
 
 
+# Tables whose foreign keys cannot be checked, because their new owner may not use the schema.
+GIVEN_AWAY: LiteralString = """
+SELECT relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE nspname = 'postseal' AND relname = ANY (%(tables)s) AND relowner <> nspowner
+  AND NOT has_schema_privilege(relowner, n.oid, 'USAGE')
+  AND EXISTS (SELECT FROM pg_constraint WHERE contype = 'f' AND c.oid IN (conrelid, confrelid))
+ORDER BY relname
+"""
+WRONG_TABLE_OWNER = (
+    "a table has the wrong owner: as a superuser, run `ALTER TABLE postseal.{table} OWNER TO {prefix}_owner`"
+)
+
+
 def _find_denied_to_owner(connection: psycopg.Connection) -> list[str]:
     return [target for (target,) in connection.execute(DENIED_TO_OWNER, _listed_tables())]
 
@@ -605,6 +620,8 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
     """
     for kind, name in connection.execute(UNLOGGED, [_listed_as_logged()]):
         raise StartupError(_describe_unlogged(kind, name))
+    for (table,) in connection.execute(GIVEN_AWAY, _listed_tables()):
+        raise StartupError(WRONG_TABLE_OWNER.format(table=table, prefix=prefix))
     text = _read_statements().replace("{prefix}", prefix)
 
     def find_missing() -> frozenset[str]:
