@@ -162,3 +162,10 @@ def test_an_ordered_503_is_retried_soon_while_attempts_are_plentiful(attempt_lim
     retry = partial(decide, attempt_limit=attempt_limit, backoff=Backoff(), random=0.0, is_ordered=True)
     refused = AttemptResult(Code.STATUS_5XX, status=503)
     assert [attempt for attempt in range(1, 5) if retry(refused, attempt=attempt).delay_s <= 2] == quick
+
+
+def test_the_backoff_of_an_ordered_503_begins_after_its_quick_retries_and_lasts_three_days():
+    """Regression: the delay jumped from 2 to 40 seconds, so a short deployment stopped the whole destination."""
+    retry = partial(decide, AttemptResult(Code.STATUS_5XX, status=503), attempt_limit=100, backoff=Backoff())
+    assert [retry(attempt=each, random=0, is_ordered=True).delay_s for each in range(1, 7)] == [0.5, 1, 2, 5, 10, 20]
+    assert sum(retry(attempt=each, random=0.8, is_ordered=True).delay_s for each in range(1, 100)) > 3 * 86_400

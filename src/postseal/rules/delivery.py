@@ -218,7 +218,10 @@ def decide(
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
     delay_s = backoff.delay_s(retry, random)
     quick_retries = QUICK_RETRIES if is_refunded or attempt_limit - attempt > FEW_ATTEMPTS else 1
-    if is_ordered and attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and retry <= quick_retries:
+    if is_ordered and attempted.status == HTTPStatus.SERVICE_UNAVAILABLE:
         # The 503 may be a rate limit. Retry soon, because `Flow` detects one only from refusals in quick succession.
-        delay_s = min(delay_s, ORDERED_RETRY_S * 2 ** (retry - 1))
+        if retry <= quick_retries:
+            delay_s = min(delay_s, ORDERED_RETRY_S * 2 ** (retry - 1))
+        elif quick_retries == QUICK_RETRIES:  # The backoff begins after the quick retries.
+            delay_s = backoff.delay_s(retry - quick_retries, random)
     return Decision(Verdict.RETRY, attempted.code, max(requested_s, delay_s), is_refunded)
