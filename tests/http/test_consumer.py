@@ -1,9 +1,11 @@
 """`postseal.consumer` reads a real service."""
 
 import asyncio
+import gc
 import itertools
 import logging
 import math
+import os
 import re
 import socket
 import ssl
@@ -640,3 +642,38 @@ def test_a_reader_keeps_the_trace_contexts_of_only_one_page(project: Project, mo
     monkeypatch.setattr(FeedReader, "read", read_twice)
     project.get("events")
     assert kept == [[2]]
+
+
+@pytest.mark.parametrize("is_inside", [True, False])
+def test_an_ack_after_the_close_is_saved_or_reported(
+    project: Project, caplog: pytest.LogCaptureFixture, is_inside: bool
+):
+    """Regression: workers that outlasted the feed acknowledged in vain, and each run repeated all events."""
+    project.send(project.a, 1, 2)
+    with feed_of(project, subscription="billing") as feed:
+        events = list(feed)
+        feed.close()  # As a signal handler may do.
+        if is_inside:
+            feed.ack(events[-1])
+    for event in events:
+        feed.ack(event)
+    assert (cursors(project), caplog.text.count("the feed is closed")) == (([2], 0) if is_inside else ([0], 1))
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_a_dropped_feed_reports_its_unsaved_cursor(project: Project, caplog: pytest.LogCaptureFixture):
+    project.send(project.a, 1, 2)
+    feed = feed_of(project, subscription="billing")
+    feed.ack(next(feed))
+    del feed
+    gc.collect()
+    assert "a feed was not closed" in caplog.text
+
+
+def test_a_forked_child_cannot_acknowledge(project: Project, monkeypatch: pytest.MonkeyPatch):
+    project.send(project.a, 1)
+    with feed_of(project, subscription="billing") as feed:
+        event = next(feed)
+        monkeypatch.setattr(feed, "_reader_pid", os.getppid())
+        with pytest.raises(ValueError, match="Call `ack` in that process"):
+            feed.ack(event)

@@ -59,6 +59,8 @@ def _warn_of_missing(item: Missing) -> None:
 
 
 class _Reader:
+    _reader_pid = 0  # The process that has opened the subscription.
+
     @hides_locals
     def __init__(
         self,
@@ -126,8 +128,7 @@ class _Reader:
         self._partition, self._partitions = "{}/{}".format(*partition), partition[1]
         self._follow, self._on_missing = follow, on_missing
         self._reader: str | None = None
-        self._reader_pid = 0
-        self._is_open = self._is_entered = self._has_warned = False
+        self._is_open = self._is_entered = self._has_warned = self._has_late_ack = False
         self._is_at_head: bool = False  # The type checker cannot infer this, because each page depends on it.
         self._buffer = deque[Event | Missing]()
         self._next_read_s = self._next_ack_s = 0.0
@@ -137,21 +138,35 @@ class _Reader:
         self._handled = Cursor(0, "")
         self._saved_position = 0
 
-    def ack(self, event: Event | Missing) -> None:
-        """Mark `event` and all earlier events as handled. Raises ValueError without a subscription.
+    def __del__(self) -> None:
+        if self._reader_pid and self._has_unsaved_ack() and not self._transport.closed.is_set():
+            log.warning("postseal: a feed was not closed, so the next reader repeats events. Use a `with` block.")
 
+    def ack(self, event: Event | Missing) -> None:
+        """Mark `event` and all earlier events as handled. Call this only after their effects are committed.
+
+        Raises ValueError without a subscription, and in a forked child.
         This never blocks. The feed saves its cursor about once a second during iteration, and when it is closed.
         A missing item needs no acknowledgement, so a call from `on_missing` does nothing.
         """
         if not self._subscription_path:
             raise ValueError("Only a subscription takes acknowledgements. Pass subscription, or store event.position.")
         require_type(Cursor, "an event of this feed", event=event)
+        self._require_same_process("Call `ack` in that process.")
         if event.position > self._yielded_position:
             if isinstance(event, Missing):
                 return
             raise ValueError("This feed has not yielded the event. Acknowledge it on the feed that it came from.")
         if event.position > self._handled.position:
             self._handled = event
+            if self._transport.closed.is_set() and not (self._is_entered or self._has_late_ack):
+                self._has_late_ack = True
+                advice = "Call `ack` inside the feed's `with` block."
+                log.warning("postseal: the feed is closed, so the next reader may repeat events. %s", advice)
+
+    def _require_same_process(self, advice: str) -> None:
+        if self._reader_pid and self._reader_pid != os.getpid():
+            raise ValueError(f"The parent process has opened this subscription. {advice}")
 
     def _enter(self) -> None:
         if self._transport.closed.is_set():  # A retry loop would otherwise read nothing, forever.
@@ -195,8 +210,7 @@ class _Reader:
         require_type(Real, "a number", limit=limit)
         if limit < 1:
             raise ValueError("A batch cannot be empty. Pass a limit of at least 1.")
-        if self._reader_pid and self._reader_pid != os.getpid():  # Both processes would handle each event.
-            raise ValueError("The parent process has opened this subscription. Open the feed after the fork.")
+        self._require_same_process("Open the feed after the fork.")  # Both processes would handle each event.
         if self._buffer and self._is_ack_due():
             return []
         events: list[Event] = []
@@ -310,6 +324,7 @@ class Feed(_Reader):
         return self
 
     def __exit__(self, *error: object) -> None:
+        self._is_entered = False
         self.close()
 
     def __iter__(self) -> Self:
@@ -354,6 +369,7 @@ class AsyncFeed(_Reader):
         return self
 
     async def __aexit__(self, *error: object) -> None:
+        self._is_entered = False
         await self.aclose()
 
     def __aiter__(self) -> Self:
