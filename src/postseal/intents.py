@@ -100,7 +100,7 @@ def intent(
     Repeating `idempotency_key` with the same content sends nothing new. Raises ValueError if the key is malformed, if
     `data` cannot be encoded as JSON, or if `expires_at` has no time zone or is not between 1970 and 2100-01-01.
     """
-    key = cast("object", idempotency_key)  # The drivers also accept a number or a UUID.
+    key = cast("object", idempotency_key)  # Applications also pass a number or a UUID.
     if key is None or not re.fullmatch("[A-Za-z0-9._:-]{1,128}", str(key)):
         raise ValueError("idempotency_key needs 1 to 128 characters of A-Z a-z 0-9 . _ : - (hash any other text)")
     if expires_at is not None and expires_at.tzinfo is None:
@@ -108,4 +108,4 @@ def intent(
     if expires_at is not None and not 0 <= expires_at.timestamp() <= _LATEST_EXPIRY_S:
         raise ValueError("expires_at must be between 1970 and 2100-01-01: omit it if the delivery should not expire")
     copied = json.loads(_json(data))  # The caller may reuse its dict before it inserts this intent.
-    return Intent(tenant, project, destination, copied, idempotency_key, attempt_limit, expires_at, uuid4())
+    return Intent(tenant, project, destination, copied, str(key), attempt_limit, expires_at, uuid4())

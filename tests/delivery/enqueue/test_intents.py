@@ -347,3 +347,7 @@ def test_import_needs_no_server_dependency() -> None:
     )
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stdout) == (0, "['postseal', 'postseal.intents']\n"), ran.stderr
+
+
+def test_a_key_becomes_text_because_some_drivers_refuse_other_types():
+    assert intent("acme", "apollo", "orders", {}, 17).idempotency_key == "17"
