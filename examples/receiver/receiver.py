@@ -174,6 +174,7 @@ class Receiver(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
+    read_keys(os.environ["KEYS"])  # Fail now if the file is unusable. A destination's test does not need it.
     server = ThreadingHTTPServer(("127.0.0.1", int(os.environ.get("PORT", "9000"))), Receiver)
     print(f"listens on port {server.server_port}", flush=True)
     server.serve_forever()

@@ -16,6 +16,7 @@ from uuid import uuid4
 
 import pytest
 from msgspec.structs import replace
+from psycopg_pool import ConnectionPool
 from pushing import Project, ids, positions
 from receivers import NO_CONTENT, Receiver, delayed, hang, receiving, response
 from standardwebhooks import Webhook
@@ -49,12 +50,13 @@ async def test_the_documented_receiver_gets_ordered_batches_under_both_secrets(p
         [new] = (await project.run(webhooks.rotate_webhook_secret)).secrets
         await asyncio.gather(project.drain(), project.drain(), project.drain())
     assert positions(receiver) == [[1, 2], [3]]
-    with as_owner(project.access) as db:
+    conninfo = f"{project.access.owner} options='-c search_path=postseal'"
+    with as_owner(project.access) as db, ConnectionPool(conninfo, min_size=1) as pool:
         db.execute("CREATE TABLE events (device text, event_id text, kind text, PRIMARY KEY (device, event_id))")
         for request in receiver.requests:
             assert request.headers["content-type"] == "application/json"
             for secret in (old, new.receiver):
-                example["receive"](request.headers, request.body, secret, db)
+                example["receive"](request.headers, request.body, secret, pool)
         assert db.execute("SELECT kind FROM events").fetchall() == [("heartbeat",)] * 3
 
 
