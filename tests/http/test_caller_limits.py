@@ -349,6 +349,15 @@ def test_a_bulk_change_is_charged_even_if_its_call_does_not_finish(
     assert [publisher.read(CALLS[role], credential=each).status for each in credentials] == [429] * 2
 
 
+ADD_DESTINATIONS = """
+WITH added AS (
+    INSERT INTO destinations (tenant, project, destination, mode, max_pending)
+    SELECT %s, 'apollo', 'd' || number, 'pull', 10 FROM generate_series(0, 99) AS number RETURNING tenant, stream
+)
+INSERT INTO destination_health (tenant, stream) TABLE added
+"""
+
+
 @pytest.fixture(params=[("sender", "/v1"), ("operator", "/v1/admin")], ids=["sender", "operator"])
 def broadcaster(
     request: pytest.FixtureRequest, access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -366,6 +375,8 @@ def broadcaster(
         publisher = new_publisher(site, folder)
         added = publisher.post("/v1/admin/kinds", {"schema": schema}, credential=publisher.credential("operator"))
         assert added.status == 200
+        with as_owner(access) as owner:
+            owner.execute(ADD_DESTINATIONS, [publisher.tenant])
         yield Broadcaster(publisher, f"{prefix}/projects/apollo/broadcasts", publisher.credential(role))
 
 
@@ -379,13 +390,22 @@ def test_the_copies_of_a_broadcast_delay_only_the_next_broadcast_in_proportion(b
     assert publisher.order(f"{path}/{sent}/cancel", credential=credential).status == 200
 
 
-def test_new_credentials_share_the_debt_of_broadcasts_of_a_similar_size(broadcaster: Broadcaster) -> None:
+def test_new_credentials_share_the_debt_of_broadcasts_of_a_similar_size(
+    broadcaster: Broadcaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A tiny broadcast is exempt. Otherwise one project's sender could stop all broadcasts of its tenant."""
+    monkeypatch.setattr(authentication, "UNSHARED_COPY_PERMITS", 10)
     role = "operator" if "admin" in broadcaster.path else "sender"
     statuses = [
         broadcaster._replace(credential=broadcaster.publisher.credential(role)).send(str(uuid4()), devices).status
-        for devices in (100, 100, 30, 30, 30)
+        for devices in (100, 100, 30, 30, 30, 1)
     ]
-    assert statuses == [202, 429, 202, 202, 429]
+    assert statuses == [202, 429, 202, 202, 429, 202]
+
+
+def test_unknown_names_cost_no_copies(broadcaster: Broadcaster) -> None:
+    assert broadcaster.send("first", 200).status == 202
+    assert int(broadcaster.send("second").headers["retry-after"]) == pytest.approx((245 - 100) / 0.001, rel=0.01)
 
 
 def test_only_one_of_concurrent_large_broadcasts_is_accepted(

@@ -106,7 +106,7 @@ UPDATE broadcasts
 SET kind = %(kind)s, devices = (SELECT count(*) FROM listed),
     unknown = ARRAY(SELECT name FROM listed WHERE stream IS NULL)
 WHERE tenant = %(tenant)s AND number = %(number)s AND request IS NOT NULL
-RETURNING devices, unknown[:20]
+RETURNING devices, unknown[:20], cardinality(unknown)
 """
 
 
@@ -169,7 +169,8 @@ async def accept(
             raise Unavailable(problem, is_excess=True)
         charge_copies(0)  # Refuse a caller in debt before a row is written for each device.
         await outbox.check_broadcast(connection, tenant, project, request)
-        [(count, unknown)] = await (await connection.execute(INSERT_TARGETS, values | {"number": number})).fetchall()
+        targets = await connection.execute(INSERT_TARGETS, values | {"number": number})
+        [(count, unknown, unknown_count)] = await targets.fetchall()
         charge(count / ROWS_PER_PERMIT)
         if count > MAX_DEVICES:
             raise Refused(Reason.REQUEST_INVALID, f"the project has more than {MAX_DEVICES} devices: send to lists")
@@ -177,7 +178,7 @@ async def accept(
         await record_event(
             connection, tenant=tenant, project=project, account=account, action="broadcast.send", detail=detail
         )
-        refunds.append(charge_copies(count * len(data) // BYTES_PER_PERMIT))
+        refunds.append(charge_copies((count - unknown_count) * len(data) // BYTES_PER_PERMIT))
         return AcceptedBroadcast(broadcast, key, count, unknown, new=True)
 
     try:

@@ -61,6 +61,8 @@ BYTES_PER_PERMIT = 4096
 """Bytes of request or response body that cost one more permit."""
 CPU_S_PER_PERMIT = 0.000_125
 """Processor time that costs one permit."""
+UNSHARED_COPY_PERMITS = 256
+"""A broadcast up to this cost never waits for other callers. Its copies would fit into one request of 1 MiB."""
 OPERATOR_LIMITED = "too many requests: an operator's requests also count by their duration, so send fewer at once"
 COPIES_LIMITED = "the tenant's earlier broadcasts had too much data in total: retry later. Other calls still work"
 
@@ -200,7 +202,9 @@ class Authenticator:
         and one for large ones, so that a small broadcast never waits for another caller's large debt.
         """
         size = "large" if permits > self._copies.rate.burst else "small"
-        keys = caller_key(caller), f"{caller.tenant}/{size}"
+        keys = [caller_key(caller)]
+        if permits > UNSHARED_COPY_PERMITS:
+            keys.append(f"{caller.tenant}/{size}")
         for key in keys:
             if not (quota := self._copies.take(key, 0)).granted:
                 raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id(), COPIES_LIMITED)
