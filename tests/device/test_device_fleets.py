@@ -17,6 +17,7 @@ from plane import PROJECT, Opened, Plane, pending, running_plane, send
 from outgoing import new_destination
 from postseal.cli import own_device
 from postseal.database.access import Access
+from postseal.delivery.destinations import DestinationName, delete_destination
 from postseal.delivery.retirement import retire_device
 from postseal.device import Device, identity
 from postseal.device.enrolment import enrol
@@ -298,6 +299,21 @@ def test_a_fleet_code_takes_no_name_that_another_project_awaits(service: Plane):
     plane = service.with_tenant(PROJECT, "gemini")
     new_destination(plane.access, "awaited", tenant=plane.tenant, project="gemini", mode="pull")
     assert post(plane, "/v1/enrolments", application(plane, new_code(plane, 1), "awaited")) == REFUSED
+
+
+def test_a_deleted_push_destination_and_one_of_another_project_reserve_no_name(service: Plane):
+    plane = service.with_tenant(PROJECT, "gemini")
+    new_destination(plane.access, "foreign", tenant=plane.tenant, project="gemini")
+    new_destination(plane.access, "deleted", tenant=plane.tenant)
+    plane.operate(delete_destination, DestinationName(PROJECT, "deleted"))
+    code = new_code(plane, 2)
+    assert [post(plane, "/v1/enrolments", application(plane, code, name)) for name in ("foreign", "deleted")] == [
+        "",
+        "",
+    ]
+    assert (
+        len(plane.query("SELECT 1 FROM destinations WHERE tenant = %s AND mode = 'pull' AND disabled_at IS NULL")) == 2
+    )
 
 
 def test_retiring_disables_no_destination_of_another_project(service: Plane, tmp_path: Path):

@@ -189,6 +189,7 @@ WHERE EXISTS (SELECT FROM presence WHERE tenant = %(tenant)s AND device = %(devi
    )
 """
 # A name is taken if an invitation or a destination has it, because the new device would get another's commands.
+# A push destination counts only in the code's projects, and only until it is deleted.
 # A repeated request finds its own invitation, so this check also keeps it from counting twice.
 INVITE: LiteralString = """
 WITH counted AS (
@@ -198,7 +199,8 @@ WITH counted AS (
                       WHERE i.tenant = f.tenant AND i.device = %(device)s
                         AND (i.keyid IS NOT NULL OR clock_timestamp() < i.expires_at))
       AND NOT EXISTS (SELECT FROM projects p WHERE p.tenant = f.tenant AND (
-          SELECT true FROM destinations WHERE tenant = p.tenant AND project = p.project
+          SELECT mode = 'pull' OR (project = ANY (f.projects) AND disabled_reason IS DISTINCT FROM 'deleted')
+          FROM destinations WHERE tenant = p.tenant AND project = p.project
             AND destination BETWEEN %(device)s AND %(device)s ORDER BY destination LIMIT 1
       ))
     RETURNING f.*
