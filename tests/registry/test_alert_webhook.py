@@ -16,6 +16,7 @@ from postseal.delivery.enqueue import outbox_of
 from postseal.delivery.relay import Relay
 from postseal.errors import AdminError
 from postseal.fleet import alerts
+from postseal.registry.credentials import NewCredential, create_credential
 from postseal.registry.operation import Request
 from postseal.settings import Settings
 
@@ -175,3 +176,15 @@ async def test_the_status_reports_alerts_that_cannot_be_signed(watched: Watched,
     problem = str((await alerts.show_alert_status(watched.operator, Request())).problem)
     assert "signing key" in problem
     assert "check that `serve` runs" in problem  # A worker neither evaluates nor enqueues alerts.
+
+
+async def test_a_new_webhook_warns_of_credentials_that_could_stop_other_projects_alerts(
+    watched: Watched, access: Access
+):
+    for project in ("apollo", "alerts"):
+        new_destination(access, "on-call", project=project)
+    await create_credential(watched.operator, NewCredential("sender", ["apollo"]))
+    await alerts.set_alert_webhook(watched.operator, alerts.AlertWebhook("alerts", "on-call"))
+    assert not watched.operator.warnings
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    assert "a project of its own" in watched.operator.warnings.pop()

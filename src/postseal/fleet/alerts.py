@@ -589,6 +589,13 @@ ON CONFLICT (tenant) DO UPDATE
 SET project = excluded.project, destination = excluded.destination,
     pushed = CASE WHEN f.destination IS NULL THEN f.head ELSE f.pushed END
 """
+FIND_PARTIAL_CREDENTIAL: LiteralString = """
+SELECT FROM credentials
+WHERE tenant = %(tenant)s AND role IN ('sender', 'operator') AND revoked_at IS NULL AND clock_timestamp() < expires_at
+  AND %(project)s = ANY (projects)
+  AND cardinality(projects) < (SELECT count(*) FROM projects WHERE tenant = %(tenant)s)
+LIMIT 1
+"""
 FIND_FIRING: LiteralString = "SELECT FROM incidents WHERE tenant = %(tenant)s AND fired_at IS NOT NULL LIMIT 1"
 
 
@@ -609,6 +616,9 @@ async def set_alert_webhook(operator: Operator, request: AlertWebhook) -> None:
         raise AdminError(Reason.CONFLICT, "the tenant has no key to sign alerts: run `postseal key create`")
     if await operator.execute(FIND_FIRING):
         operator.warnings.add("alerts that are already firing are not sent again: see `postseal alert list`")
+    if await operator.execute(FIND_PARTIAL_CREDENTIAL, request):
+        problem = f"the senders and operators of project {request.project!r} can now stop the alerts of all projects"
+        operator.warnings.add(f"{problem}: to prevent that, put the destination in a project of its own")
     await operator.audit("alert.webhook", request.project, destination=request.destination)
 
 
