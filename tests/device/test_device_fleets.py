@@ -301,19 +301,14 @@ def test_a_fleet_code_takes_no_name_that_another_project_awaits(service: Plane):
     assert post(plane, "/v1/enrolments", application(plane, new_code(plane, 1), "awaited")) == REFUSED
 
 
-def test_a_deleted_push_destination_and_one_of_another_project_reserve_no_name(service: Plane):
+def test_a_push_destination_reserves_its_name_forever_but_only_in_its_project(service: Plane):
     plane = service.with_tenant(PROJECT, "gemini")
     new_destination(plane.access, "foreign", tenant=plane.tenant, project="gemini")
     new_destination(plane.access, "deleted", tenant=plane.tenant)
     plane.operate(delete_destination, DestinationName(PROJECT, "deleted"))
     code = new_code(plane, 2)
-    assert [post(plane, "/v1/enrolments", application(plane, code, name)) for name in ("foreign", "deleted")] == [
-        "",
-        "",
-    ]
-    assert (
-        len(plane.query("SELECT 1 FROM destinations WHERE tenant = %s AND mode = 'pull' AND disabled_at IS NULL")) == 2
-    )
+    assert post(plane, "/v1/enrolments", application(plane, code, "foreign")) == ""
+    assert post(plane, "/v1/enrolments", application(plane, code, "deleted")) == REFUSED
 
 
 def test_retiring_disables_no_destination_of_another_project(service: Plane, tmp_path: Path):

@@ -597,7 +597,7 @@ def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is
     return CodeRefused(
         f"the name {device} is taken or invalid, or {bad_code}",
         f"If an earlier attempt or installation on this machine may have taken the name, {invite}, and use that code."
-        " Otherwise choose a name that no device or destination has, or ask an operator to check"
+        " Otherwise choose a name that no device or destination has ever had, or ask an operator to check"
         " `postseal fleet-code list`.",
     )
 

@@ -189,7 +189,7 @@ WHERE EXISTS (SELECT FROM presence WHERE tenant = %(tenant)s AND device = %(devi
    )
 """
 # A name is taken if an invitation or a destination has it, because the new device would get another's commands.
-# A push destination counts only in the code's projects, and only until it is deleted.
+# A push destination counts only in the code's projects. A deleted one counts too: senders may still use its name.
 # A repeated request finds its own invitation, so this check also keeps it from counting twice.
 INVITE: LiteralString = """
 WITH counted AS (
@@ -199,7 +199,7 @@ WITH counted AS (
                       WHERE i.tenant = f.tenant AND i.device = %(device)s
                         AND (i.keyid IS NOT NULL OR clock_timestamp() < i.expires_at))
       AND NOT EXISTS (SELECT FROM projects p WHERE p.tenant = f.tenant AND (
-          SELECT mode = 'pull' OR (project = ANY (f.projects) AND disabled_reason IS DISTINCT FROM 'deleted')
+          SELECT mode = 'pull' OR project = ANY (f.projects)
           FROM destinations WHERE tenant = p.tenant AND project = p.project
             AND destination BETWEEN %(device)s AND %(device)s ORDER BY destination LIMIT 1
       ))
