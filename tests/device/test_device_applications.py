@@ -34,6 +34,18 @@ def test_a_daemon_that_closes_all_descriptors_loses_no_event(plane: Plane, home:
     assert plane.numbers("sensor") == [1]
 
 
+def test_an_application_can_redirect_its_closed_standard_streams(home: Path, opened: Opened):
+    code = """
+os.closerange(0, 2)
+device = Device(home)
+for number in (0, 1):
+    os.dup2(2, number)
+send(device, 1)
+"""
+    run_program(home, code)
+    assert len(opened(home).outbox.entries("pending")) == 1
+
+
 def test_greenlets_share_a_device_from_before_the_patch(plane: Plane, home: Path):
     """Gunicorn patches its workers after it has preloaded the application."""
     code = """
@@ -80,17 +92,22 @@ for number in range(4):
     assert plane.numbers("sensor") == [0, 1, 2, 3]
 
 
+@pytest.mark.parametrize("wants_record", [True, False])
 def test_a_log_handler_can_wait_for_a_thread_that_logs(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    wants_record: bool,
 ):
     """Regression: `logging.shutdown` locks a handler while it closes, so ending its `connected()` block hung."""
-    monkeypatch.setattr(logs, "HANDLER_WAIT_S", 0.01)
+    monkeypatch.setattr(logs, "STUCK_HANDLER_S", 0.01)
     monkeypatch.setattr(logging.getLogger("postseal"), "handlers", [handler := logging.StreamHandler()])
+    handler.addFilter(lambda _: wants_record)
     assert handler.lock
     with handler.lock:
         (thread := threading.Thread(target=logs.log.warning, args=["offline"])).start()
         thread.join(WAIT_LIMIT_S)
-        assert capsys.readouterr().err == "offline\n"
+        assert ("offline" in capsys.readouterr().err.splitlines(), caplog.messages) == (wants_record, ["offline"])
 
 
 def test_ctrl_c_at_the_start_of_a_block_ends_its_threads(

@@ -11,7 +11,8 @@ from postseal.device.system import forward_exit, is_interruption, thread_state
 from postseal.sensitive import hide_locals
 
 MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper records would repeat that without end.
-HANDLER_WAIT_S: Final = 5.0  # If a handler stays busy for longer, the record goes to stderr.
+BUSY_HANDLER_S: Final = 0.1
+STUCK_HANDLER_S: Final = 5.0
 MAX_SHOWN_PROJECTS: Final = 10
 
 
@@ -52,10 +53,7 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
             if record.exc_info and (logged := record.exc_info[1]) is not None:
                 hide_locals(logged)
                 record.exc_info = (type(logged), logged, logged.__traceback__)
-            if threading.current_thread() is threading.main_thread() or _wait_for_handlers(logger, record):
-                type(logger).handle(logger, record)
-            elif logging.lastResort and logger.filter(record):
-                logging.lastResort.handle(record)
+            _call_handlers(logger, record)
         except BaseException as error:
             if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
                 raise  # A signal handler may be ending the program.
@@ -67,16 +65,28 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
             state["depth"] = depth
 
 
-def _wait_for_handlers(logger: logging.Logger | None, record: logging.LogRecord) -> bool:
-    """Return whether the record's handlers become free. A handler that syncs or closes may wait for this thread."""
-    while logger:
-        for handler in logger.handlers:
-            if (lock := getattr(handler, "lock", None)) and record.levelno >= handler.level:
-                if not lock.acquire(timeout=HANDLER_WAIT_S):
-                    return False
-                lock.release()
-        logger = logger.parent if logger.propagate else None
-    return True
+def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
+    """Use stderr instead of a handler that stays locked. A handler that syncs or closes may wait for this thread."""
+    handlers, ancestor = list[logging.Handler](), logger
+    while ancestor and threading.current_thread() is not threading.main_thread():
+        handlers += [each for each in ancestor.handlers if record.levelno >= each.level]
+        ancestor = ancestor.parent if ancestor.propagate else None
+    # A filter may count its calls, so this asks only the filters of busy handlers.
+    busy = [each for each in handlers if _stays_locked(each, BUSY_HANDLER_S) and each.filter(record)]
+    if not (stuck := [each for each in busy if _stays_locked(each, STUCK_HANDLER_S)]):
+        type(logger).handle(logger, record)
+    elif logger.filter(record):
+        for handler in (*handlers, logging.lastResort):
+            if handler and handler not in stuck and record.levelno >= handler.level:
+                handler.handle(record)
+
+
+def _stays_locked(handler: logging.Handler, timeout_s: float) -> bool:
+    if lock := getattr(handler, "lock", None):
+        if not lock.acquire(timeout=timeout_s):
+            return True
+        lock.release()
+    return False
 
 
 log: Final = get_logger("postseal.device")

@@ -520,9 +520,14 @@ class SentinelDescriptor:
 
     def open(self) -> None:
         """Open the pipe unless it is open. Raises OSError."""
-        if not self.is_open():
+        if self.is_open():
+            return
+        with ExitStack() as unused:
             other_end, descriptor = os.pipe()
-            os.close(other_end)
+            unused.callback(os.close, other_end)
+            while descriptor in range(3):  # The application may still redirect its standard streams.
+                unused.callback(os.close, descriptor)
+                descriptor = os.dup(descriptor)
             self._opened = descriptor, os.fstat(descriptor)
 
     def is_open(self) -> bool:
