@@ -677,3 +677,10 @@ def test_a_forked_child_cannot_acknowledge(project: Project, monkeypatch: pytest
         monkeypatch.setattr(feed, "_reader_pid", os.getppid())
         with pytest.raises(ValueError, match="Call `ack` in that process"):
             feed.ack(event)
+
+
+@pytest.mark.anyio
+async def test_a_feed_closes_at_the_limit_on_threads(project: Project, monkeypatch: pytest.MonkeyPatch):
+    async with feed_of(project, AsyncFeed) as feed:
+        monkeypatch.setattr("postseal.consumer.feed.run_in_thread", Mock(side_effect=Unavailable))
+    assert feed._transport.closed.is_set()

@@ -392,7 +392,10 @@ def _in_thread(
         finally:
             cancelled.set()
             if transport := _long_polls.pop(cancelled, None):
-                threading.Thread(target=transport.close, name="postseal", daemon=True).start()  # Closing can block.
+                try:
+                    threading.Thread(target=transport.close, name="postseal", daemon=True).start()  # Closing can block.
+                except RuntimeError:  # No thread can start.
+                    transport.close()
 
     return run
 

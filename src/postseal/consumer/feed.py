@@ -390,7 +390,10 @@ class AsyncFeed(_Reader):
 
     async def aclose(self) -> None:
         """Save the cursor, or log why that failed, and end the iteration. Another task may call this."""
-        await run_in_thread(self._close, daemon=False)  # A shutdown can cancel this wait. The exit must still wait.
+        try:
+            await run_in_thread(self._close, daemon=False)  # A shutdown can cancel this wait. The exit must still wait.
+        except Unavailable:  # No thread can start.
+            self._close()
 
     async def _next_batch(self, limit: int) -> list[Event]:
         while not self._transport.closed.is_set():
