@@ -3,6 +3,7 @@
 import asyncio
 import math
 import os
+import re
 import socket
 import stat
 import threading
@@ -33,6 +34,7 @@ from postseal.database.migrate import (
 from postseal.database.pool import Database, Part, connect, conninfo_for
 from postseal.database.session import (
     KEEP_CATALOG_PATH,
+    SERVER_FULL,
     SET_UP,
     Session,
     SetUp,
@@ -369,10 +371,10 @@ class Reaper:
     def _report_failure(self, conninfo: str, error: psycopg.Error) -> None:
         if not isinstance(error, psycopg.OperationalError):
             why, advice = type(error).__name__, CATALOG_ADVICE
-        elif error.sqlstate is None:
+        elif is_password_refused(conninfo, error) or re.search(SERVER_FULL, str(error)):
             why, advice = explain_connect_error(conninfo, error), CONNECTION_ADVICE
         else:
-            return  # The server has ended the session or the statement. The next attempt follows in a second.
+            return  # The rest of the process reports an outage.
         if self._failures.admit(why=why):
             self._log.warning("database_sessions_unchecked", why=why, advice=advice)
 
