@@ -164,7 +164,7 @@ def has_own_schema(connection: psycopg.Connection, prefix: str) -> bool:
 
 
 async def find_wrong_owner(connection: Connection) -> str | None:
-    """The remedy if the schema or a table belongs to a role that no migration created; otherwise None."""
+    """The remedy if the schema or a table has an owner with which requests fail; otherwise None."""
     if (await connection.execute(FIND_WRONG_OWNER)).rowcount:
         return WRONG_OWNER.format(prefix="<role_prefix>")
     row = await (await connection.execute(GIVEN_AWAY, _listed_tables())).fetchone()

@@ -57,7 +57,7 @@ DeviceList = Annotated[list[Id], Meta(min_length=1, max_length=MAX_LISTED)]
 class AcceptedBroadcast(Result):
     """A stored broadcast and its number of devices. `new` is false if an earlier request created it.
 
-    `unknown` has up to 20 listed names that are not devices of the project. They count in `devices`.
+    `unknown` has up to 20 listed names without a pull destination in the project. They count in `devices`.
     """
 
     broadcast: str

@@ -200,6 +200,7 @@ class Authenticator:
         The debt has no cap, so it has its own buckets. The caller can still follow and cancel its broadcasts.
         The tenant pays too, because an operator can create credentials. The tenant has one bucket for small broadcasts
         and one for large ones, so that a small broadcast never waits for another caller's large debt.
+        Up to UNSHARED_COPY_PERMITS, only the caller pays, as it does for single commands.
         """
         size = "large" if permits > self._copies.rate.burst else "small"
         keys = [caller_key(caller)]

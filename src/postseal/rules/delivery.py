@@ -222,6 +222,7 @@ def decide(
         # The 503 may be a rate limit. Retry soon, because `Flow` detects one only from refusals in quick succession.
         if retry <= quick_retries:
             delay_s = min(delay_s, ORDERED_RETRY_S * 2 ** (retry - 1))
-        elif quick_retries == QUICK_RETRIES:  # The backoff begins after the quick retries.
+        elif quick_retries == QUICK_RETRIES:
+            # The backoff begins after the quick retries. The last attempts keep their delays, to outlast an outage.
             delay_s = backoff.delay_s(retry - quick_retries, random)
     return Decision(Verdict.RETRY, attempted.code, max(requested_s, delay_s), is_refunded)
