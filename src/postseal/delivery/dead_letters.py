@@ -494,7 +494,9 @@ class RedriveAll(DeadFilter):
 def _format_redriven(result: Document) -> str:
     skipped, expired = result.get("skipped"), result.get("expired")
     hint = f", of which {expired} will not be sent (expired or replaced)" if expired else ""
-    hint += f", {skipped} skipped (no payload, or retired device)" if skipped else ""
+    hint += (
+        f", {skipped} skipped (no payload, or retired device: use `postseal dead-letter dismiss`)" if skipped else ""
+    )
     if rejected := result.get("rejected"):
         hint += f". {rejected} will be dead again, because a rejection is final: dismiss those, and send new commands"
     if disabled := result.get("disabled"):
