@@ -354,7 +354,7 @@ COLUMNS: Final = ("broadcast", "kind", "idempotencyKey", "createdAtMs", "devices
 
 @operation("GET", PATH, command="broadcast list TENANT PROJECT", paged=True, columns=COLUMNS)
 async def list_broadcasts(operator: Operator, request: BroadcastQuery) -> BroadcastList:
-    """List the newest broadcasts."""
+    """List the newest broadcasts. `waiting` counts only the commands that are not signed yet."""
     before = None
     if request.after:
         before, *_ = await _find(operator.connection, operator.tenant, request.project, request.after)
