@@ -1,5 +1,6 @@
-"""The device inside applications that close descriptors, use gevent, or use it from log and signal handlers."""
+"""The device inside applications: daemons, gevent, asyncio, log and signal handlers, and common mistakes."""
 
+import asyncio
 import logging
 import threading
 from pathlib import Path
@@ -8,7 +9,7 @@ from typing import Any
 import pytest
 from plane import NewThreads, Opened, Plane, run_program, send
 
-from postseal.device import Device, HomeUnusable, background, logs
+from postseal.device import Device, DeviceError, Event, EventInvalid, HomeUnusable, Reject, background, logs
 from until import WAIT_LIMIT_S, until
 
 CLOSES_ALL_DESCRIPTORS = """
@@ -134,3 +135,69 @@ def test_closing_in_a_signal_handler_lets_the_running_send_finish(
     with pytest.raises(HomeUnusable, match="was closed"):
         send(device, 2)
     assert len(opened(home).outbox.entries("pending")) == 1
+
+
+def test_a_loop_can_reuse_one_dict_for_a_batch(device: Device):
+    """Regression: all events were stored with the data of the last one."""
+    data, events = {"rows": [row := {"number": 0}]}, list[Event]()
+    for number in range(3):
+        row["number"] = number
+        events.append(Event("acme.rows", data))
+    device.send_all(events)
+    assert [entry.data["rows"][0]["number"] for entry in device.outbox.entries("pending")] == [0, 1, 2]
+
+
+def test_data_that_contains_itself_is_invalid(device: Device):
+    data = dict[str, object]()
+    data["own"] = data
+    with pytest.raises(EventInvalid):
+        device.send("acme.rows", data)
+
+
+def test_an_async_block_ends_although_its_handler_needs_the_event_loop(plane: Plane, device: Device):
+    async def run() -> None:
+        loop, started, leaving = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
+
+        async def work() -> None:
+            started.set()
+            await leaving.wait()
+
+        def handle(_command: object) -> None:
+            asyncio.run_coroutine_threadsafe(work(), loop).result(WAIT_LIMIT_S)
+            handled.set()
+
+        async with device.connected(handle):
+            await started.wait()
+            leaving.set()
+        assert handled.is_set()
+
+    handled = threading.Event()
+    plane.deliver("sensor")
+    asyncio.run(run())
+
+
+def test_a_closed_device_does_not_pretend_to_be_connected(device: Device, caplog: pytest.LogCaptureFixture):
+    with device.connected():
+        device.close()
+    assert "End that block first" in caplog.text
+    with pytest.raises(HomeUnusable, match="was closed"), device.connected():
+        pass
+
+
+def test_a_block_that_is_never_entered_is_reported(device: Device, caplog: pytest.LogCaptureFixture):
+    device.connected()
+    assert "Use it in a `with` statement" in caplog.text
+
+
+def test_two_blocks_cannot_reject_each_others_commands(device: Device):
+    with device.connected({"a.first": print}), device.connected(), device.connected({"a.first": repr}):
+        second = device.connected({"a.second": print})
+        with pytest.raises(DeviceError, match="Pass all handlers to one call"), second:
+            pass
+    with second:
+        pass
+
+
+def test_a_returned_rejection_is_no_success(plane: Plane, device: Device):
+    plane.deliver("sensor")
+    assert device.receive(lambda _command: Reject("busy")).rejected == 1

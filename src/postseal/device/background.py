@@ -13,11 +13,12 @@ from postseal.device.dispatch import ReceiveReport
 from postseal.device.home import HomeReplaced
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import is_waiting_for_keyring, read_identity
+from postseal.device.logs import log
 from postseal.device.outbox import Outbox
 from postseal.device.store import Store
 from postseal.device.system import forward_exit, is_interruption, start_timer
 from postseal.device.workers import Workers, log_internal
-from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Unreachable
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Unavailable, Unreachable
 
 POLL_S: Final = 1.0  # How often a connected device looks for events from other processes.
 IDLE_SYNC_S: Final = 60.0
@@ -32,12 +33,30 @@ class ConnectedBlock:
 
     def __init__(self, connect: Callable[[], Callable[[bool], None]]) -> None:
         self._connect, self._disconnects = connect, list[Callable[[bool], None]]()
+        self._was_entered = False
+
+    def __del__(self) -> None:
+        if not self._was_entered:
+            log.warning("a call of `connected()` had no effect. Use it in a `with` statement.")
 
     def __enter__(self) -> None:
+        self._was_entered = True
         self._disconnects.append(self._connect())
 
     def __exit__(self, error_type: object = None, *_: object) -> None:
         self._disconnects.pop()(error_type is not None)
+
+    async def __aenter__(self) -> None:
+        self.__enter__()
+
+    async def __aexit__(self, error_type: object = None, *_: object) -> None:
+        """Wait in a thread, because a running handler may need the event loop."""
+        from postseal.threads import run_in_thread  # noqa: PLC0415 - a device starts faster without asyncio
+
+        try:
+            await run_in_thread(lambda: self.__exit__(error_type))
+        except Unavailable:  # No thread can start.
+            self.__exit__(error_type)
 
 
 class Background:
@@ -58,6 +77,11 @@ class Background:
         self.draining = threading.Event()  # Start no new work.
         self.flushing = threading.Event()  # No handler is running, so no more results follow.
         self.aborting = threading.Event()  # Abandon the work in flight.
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the block is still running in this process."""
+        return self.pid == os.getpid() and not self.draining.is_set()
 
     def start(self, step: Callable[[], bool]) -> threading.Thread:
         """Repeat the step in a new thread. Raises Unreachable."""

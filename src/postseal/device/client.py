@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from numbers import Real
@@ -96,6 +96,7 @@ class Device:
         finalize(self.outbox, store.disconnect_if_idle)  # The application may drop the device without closing it.
         self._results = Results(self._home, self.outbox, partial(background.wake, self._wakeup))
         self._background: background.Background | None = None  # Of the latest `connected()` block.
+        self._handled_kinds = dict[background.Background, set[str] | None]()  # None means all kinds.
         self._nats = nats or os.environ.get("POSTSEAL_DEVICE_NATS")
         try:
             self._workers = self._create_workers()
@@ -112,6 +113,8 @@ class Device:
 
     def close(self) -> None:
         """Close files and connections. Pending events stay in the outbox."""
+        if self._background and self._background.is_active and not self._home.conditions.is_closed:
+            log.warning("the Device was closed, so its `connected()` block does nothing more. End that block first.")
         self._home.conditions.is_closed = True
         self._workers.close()
         self._store.close()
@@ -344,13 +347,15 @@ class Device:
             raise errors[0]
         return failure
 
-    def connected(self, handler: Handlers | None = None) -> AbstractContextManager[object]:
+    def connected(self, handler: Handlers | None = None) -> background.ConnectedBlock:
         """Send in the background during the block. With `handler`, also handle commands, one per project at a time.
 
         Leaving the block waits for the handlers, and a few seconds for pending events. A short block also waits for
         its first claim, so that a waiting command runs. After an exception, no further command starts.
         Forked children get no threads. A thread that a handler starts needs `daemon=False` to finish before the exit.
-        Raises DeviceError if the process cannot start a thread or open a file.
+        In asyncio, use `async with`. Handlers still run in threads.
+        Raises DeviceError if the process cannot start a thread or open a file, if the device is closed, or if another
+        block of this device handles different kinds.
         """
         if handler is not None:
             _require_handlers(handler)
@@ -364,7 +369,15 @@ class Device:
 
     def _connect(self, handler: Handlers | None) -> Callable[[bool], None]:
         """Start the threads, and return the function that ends them."""
+        self._store.require_usable()
         threads = background.Background(self._wakeup, self._store, lambda: self._workers, self._report_interruption)
+        if handler is not None:
+            kinds = None if callable(handler) else set(handler)
+            active = {block: other for block, other in self._handled_kinds.items() if block.is_active}
+            if any(other != kinds for other in active.values()):
+                problem = "another `connected()` block handles other kinds, so each would reject the other's commands"
+                raise DeviceError(problem, "Pass all handlers to one call.")
+            self._handled_kinds = active | {threads: kinds}
         if handler is None or self._home.is_locked("receiving"):
             threads.served.set()
         sender = None
@@ -375,6 +388,7 @@ class Device:
         except Unreachable:
             if sender:
                 threads.stop(has_raised=True)
+            threads.draining.set()
             raise
         except BaseException:
             threads.abandon()

@@ -118,6 +118,8 @@ def result_event(command: Command, result: Mapping[str, Any]) -> Event:
 def _describe_value(command: Command, value: Any) -> dict[str, Any]:
     if value is None:
         return {}
+    if isinstance(value, Reject):  # The handler has `return` in place of `raise`.
+        raise value
     if isinstance(value, Coroutine | Generator):
         value.close()
     if isinstance(value, Coroutine | Generator | AsyncGenerator):  # The handler's body has not run.

@@ -58,12 +58,25 @@ decode_payload: Final = msgspec.json.Decoder(dict[str, Any]).decode
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """An event to send. `data` excludes `kind`. `project` is optional if the device has only one."""
+    """An event to send. `data` excludes `kind`, and is copied. `project` is optional if the device has only one."""
 
     kind: str
     data: Mapping[str, Any] = field(repr=False)
     idempotency_key: str | None = None
     project: str | None = None
+
+    def __post_init__(self) -> None:
+        # A loop may reuse one dict for all events of a `send_all`.
+        with suppress(RecursionError):  # Storing the event reports this.
+            object.__setattr__(self, "data", _copy(self.data))
+
+
+def _copy(value: object) -> object:
+    if isinstance(value, list):
+        return [_copy(each) for each in cast("list[object]", value)]
+    if not isinstance(value, str | int | float) and isinstance(value, Mapping):  # The first check is much faster.
+        return {key: _copy(each) for key, each in cast("Mapping[object, object]", value).items()}
+    return value
 
 
 @dataclass(frozen=True, slots=True)

@@ -373,7 +373,7 @@ class Home:
             if not isinstance(error, TimeoutError):
                 return file_error(self.root, "written", error)
             advice = "Try again later. If this persists, stop the application that uses this device."
-            busy = Busy(f"another process of this device is still {activity}", advice=advice)
+            busy = Busy(f"another process or thread of this device is still {activity}", advice=advice)
             may_hang = activity != "syncing" or _is_idle(self.progress)
             return self._explain_holder(lock, activity, may_hang=may_hang) or busy
 

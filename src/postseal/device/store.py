@@ -481,7 +481,7 @@ class Store:
         So a thread may pass a stalled queue, whose first thread may be in a signal handler or be gone after a fork.
         `ignores_shutdown` is true for sends, and selects their queue. Background work thus does not wait for all sends.
         """
-        self._require_usable()
+        self.require_usable()
         lock, poll_s = self._file_lock, random.uniform(0.0005, 0.004)  # noqa: S311 - jitter
 
         def gives_up() -> bool:
@@ -515,7 +515,7 @@ class Store:
     def _connected(self, *, is_immutable: bool = False) -> Generator[sqlite3.Connection]:
         connection = None
         with self._lock, translate_disk_errors(self._file), translate_errors(self._file):
-            self._require_usable()
+            self.require_usable()
             if self._connection is not None and self._is_replaced():
                 self._save_deleted_wal(self._connection)
                 self._disconnect()  # Writes to the old files would be lost.
@@ -576,7 +576,8 @@ class Store:
                 raise
             return self._connect_without_wal_index(is_immutable=is_immutable)
 
-    def _require_usable(self) -> None:
+    def require_usable(self) -> None:
+        """Raise HomeUnusable if this process can no longer use the store."""
         if self._is_closed:
             raise HomeUnusable("this Device was closed", "Open a new one.")
         if self._pid != os.getpid():
@@ -701,10 +702,10 @@ class Store:
     @interruptible
     def _repair_on_damage(self) -> Generator[None]:
         """Enclose an operation and its locks. The operation's log records appear afterwards."""
-        self._require_usable()
+        self.require_usable()
         if self._is_inside():
-            problem = "a signal handler interrupted another call of this device, so nothing was done"
-            raise DeviceError(problem, "Set a flag in the signal handler, and make the call after it returns.")
+            problem = "a signal handler or `__del__` interrupted another call of this device, so nothing was done"
+            raise DeviceError(problem, "Set a flag there, and make the call later.")
         state = system.thread_state()
         with _deferring_log():
             try:
