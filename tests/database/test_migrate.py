@@ -575,3 +575,28 @@ async def test_migrating_all_hot_tables_under_load_loses_nothing(access: Access,
         load.require_all_stored()
     with as_owner(access) as owner:
         assert schema_version(owner, access.prefix) == LATEST + 1
+
+
+def test_an_owner_that_inherits_no_roles_can_migrate_twice(empty: Access):
+    login = empty.prefix
+    restricted = replace(empty, owner=make_conninfo(empty.owner, user=login, password=login))
+    with as_owner(empty) as superuser:
+        superuser.execute(f"CREATE ROLE {login} LOGIN CREATEROLE NOINHERIT PASSWORD '{login}'".encode())
+        superuser.execute(f"ALTER DATABASE {superuser.info.dbname} OWNER TO {login}".encode())
+    with psycopg.connect(restricted.owner, autocommit=True) as owner:
+        if owner.info.server_version < module.SET_OPTION_VERSION:
+            with pytest.raises(StartupError, match="must inherit") as refusal:
+                restricted.migrate()
+            owner.execute(str(refusal.value).split("`")[1].encode())
+    assert [len(restricted.migrate()) for _ in range(2)] == [LATEST, 0]
+
+
+def test_new_passwords_do_not_wait_long_for_a_lock(empty: Access, monkeypatch: pytest.MonkeyPatch):
+    """The server does not notice that a waiting client has frozen."""
+    empty.migrate()
+    monkeypatch.setattr(module, "LOCK_TIMEOUT_MS", 10)
+    with as_owner(empty) as other, as_owner(empty) as owner, other.transaction():
+        other.execute(f"ALTER ROLE {empty.prefix}_ingest CONNECTION LIMIT 50".encode())
+        owner.execute("SET statement_timeout = '20s'")
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            migrate(owner, empty.prefix, empty.passfile, new_passwords=True)

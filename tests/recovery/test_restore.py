@@ -299,6 +299,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
     "manifest cut": (edited(MANIFEST, lambda data: data[:-9]), "manifest.json cannot be read: it is truncated"),
     "manifest replaced": (by_a_pipe, "manifest.json is not a regular file"),
     "manifest edited": (edited(MANIFEST, lambda data: data.replace(b": 1,", b": 2,")), "manifest.json was edited"),
+    "a NUL in the version": (changed(postseal_version="1\0"), "manifest.json cannot be read"),
     "a time that is none": (changed(taken_at_ms=2**62), "manifest.json cannot be read"),
     "rows cut": (edited(ROWS, lambda data: data[:-9]), f"{ROWS} was edited or damaged"),
     "rows edited": (edited(ROWS, bytes.swapcase), f"{ROWS} was edited or damaged"),

@@ -233,10 +233,20 @@ WHERE r.rolname = ANY (%s) AND NOT pg_has_role(r.oid, 'MEMBER WITH ADMIN OPTION'
 
 
 def _join_role(connection: psycopg.Connection, role: str) -> None:
-    """Let the login switch to a role. Even a redundant GRANT would need the ADMIN OPTION."""
+    """Let the login switch to a role and inherit from it. Even a redundant GRANT would need the ADMIN OPTION."""
     privilege = "SET" if connection.info.server_version >= SET_OPTION_VERSION else "MEMBER"
     if connection.execute("SELECT pg_has_role(%s, %s)", [role, privilege]).fetchone() != (True,):
         _execute(connection, "GRANT {} TO CURRENT_USER", role)
+    if connection.execute("SELECT pg_has_role(%s, 'USAGE')", [role]).fetchone() != (True,):
+        if connection.info.server_version < SET_OPTION_VERSION:
+            raise StartupError(f"This login must inherit from {role}: run `ALTER ROLE CURRENT_USER INHERIT`.")
+        _execute(connection, "GRANT {} TO CURRENT_USER WITH INHERIT TRUE", role)
+
+
+def limit_waits(connection: psycopg.Connection) -> None:
+    """Keep a frozen client from holding the transaction's locks. The idle timeout does not run during a lock wait."""
+    connection.execute(LIMIT_IDLE_TIME)
+    connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
 
 
 def _execute(connection: psycopg.Connection, statement: LiteralString, *identifiers: str) -> None:
@@ -328,6 +338,7 @@ def _create_roles(
     passwords |= generated
     can_reserve = embedded and connection.info.server_version >= RESERVED_CONNECTIONS_VERSION
     with connection.transaction():
+        limit_waits(connection)
         # Keep these roles NOLOGIN. Any member can set a role's password and defaults, which matter only at login.
         for name in (f"{prefix}_owner", f"{prefix}_enqueue"):
             if name not in existing:
@@ -362,7 +373,7 @@ def reset_role_settings(connection: psycopg.Connection, prefix: str, *, embedded
     """Remove and describe the settings of the service's roles. Anyone who had a role's password could store them."""
     logins = [f"{prefix}_{part}" for part in Part]
     with connection.transaction():
-        connection.execute(LIMIT_IDLE_TIME)
+        limit_waits(connection)
         before = set(connection.execute(ROLE_SETTINGS, [logins]))
         for role, database in {(role, database) for role, database, _ in before if database}:
             _execute(connection, "ALTER ROLE {} IN DATABASE {} RESET ALL", role, database)
@@ -641,7 +652,7 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
         if not (repairs := len(missing) + len(hidden) + len(denied)) or is_dry_run:
             return repairs
         _execute(connection, "SET LOCAL ROLE {}", f"{prefix}_owner")
-        connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
+        limit_waits(connection)
         _grant_to_owner(connection, prefix, denied)
         # Without the revocations, the grant on the schema would let every application call all functions.
         connection.execute("".join(re.findall(r"(?:GRANT|REVOKE) [^;]+;", text)).encode())

@@ -20,8 +20,9 @@ from psycopg.errors import InsufficientPrivilege
 
 from postseal.correlation import new_correlation_id
 from postseal.database.embedded import home_of
+from postseal.database.migrate import limit_waits
 from postseal.database.pool import Connection, Database
-from postseal.database.transaction import LIMIT_IDLE_TIME, SET_SEARCH_PATH
+from postseal.database.transaction import SET_SEARCH_PATH
 from postseal.delivery.push.secrets import (
     RESTORE_KEY,
     DeploymentKey,
@@ -69,7 +70,7 @@ def migrate_fingerprint(
     """Read the fingerprint as the schema's owner. A replacement is first stored and audited."""
     with owner.transaction():
         owner.execute(SET_SEARCH_PATH)
-        owner.execute(LIMIT_IDLE_TIME)
+        limit_waits(owner)
         owner.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{prefix}_owner")))
         if replacement is not None:
             owner.execute("DELETE FROM postseal.deployment_key")

@@ -88,7 +88,7 @@ class Manifest(Struct, frozen=True, kw_only=True, rename="camel"):
     """The description of an archive's contents."""
 
     format: str = FORMAT
-    postseal_version: str
+    postseal_version: Annotated[str, Meta(pattern=r"^[ -~]{1,100}\Z")]
     schema_version: int
     server_version: str
     taken_at_ms: Annotated[int, Meta(ge=0, le=YEAR_2100_MS)]

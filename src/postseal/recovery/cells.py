@@ -139,10 +139,11 @@ WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext(%(tena
 
 async def _lock_tenant(connection: Connection, tenant: str, owner: str) -> None:
     deadline_s = time.monotonic() + TENANT_WAIT_S
+    cursor = psycopg.AsyncClientCursor(connection)  # See `Cell.query`.
     while True:
         values = {"tenant": tenant, "owner": owner, "own": secrets.randbits(31)}
-        is_announced = await (await connection.execute(ANNOUNCE, values)).fetchone() == (True,)
-        if is_announced and not (await connection.execute(FIND_OTHER_SESSIONS, values)).rowcount:
+        is_announced = await (await cursor.execute(ANNOUNCE, values)).fetchone() == (True,)
+        if is_announced and not (await cursor.execute(FIND_OTHER_SESSIONS, values)).rowcount:
             return
         await connection.execute("SELECT pg_advisory_unlock_all()")
         if time.monotonic() > deadline_s:
