@@ -4,6 +4,7 @@ import asyncio
 from datetime import UTC
 from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import UUID, uuid4
 
 import pytest
@@ -25,6 +26,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection
 from postseal.delivery.commands import CommandsQuery, list_commands
+from postseal.delivery.dead_letters import RedriveOne, redrive
 from postseal.delivery.deliveries import (
     Cancelled,
     DeliveryDetails,
@@ -377,3 +379,29 @@ async def waits_behind(connection: Connection) -> None:
     waiting = "SELECT FROM pg_locks l WHERE NOT l.granted AND %s = ANY (pg_blocking_pids(l.pid))"
     while (await connection.execute(waiting, [connection.info.backend_pid])).rowcount == 0:
         pass
+
+
+def test_send_now_does_not_promise_an_attempt_beyond_the_limit(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    orders.as_owner("UPDATE queue SET attempt_limit = 1")
+    orders.lease()
+    orders.end_leases()
+    with pytest.raises(AdminError, match="the next claim makes the delivery a dead letter"):
+        run_operation(access, send_delivery_now, OneDelivery("apollo", str(delivery)))
+
+
+def test_a_cancellation_that_races_with_a_redrive_asks_for_a_repeat(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the error said that nothing was left to cancel, and the delivery was then sent."""
+    [delivery] = new_recipient(access).publish()
+    monkeypatch.setattr("postseal.delivery.deliveries.cancel", AsyncMock(return_value=Cancelled.NOT_QUEUED))
+    with pytest.raises(AdminError, match="cancel it again"):
+        run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))
+
+
+def test_a_redrive_that_races_with_the_last_attempt_asks_for_a_repeat(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the error advised a new delivery, which the receiver could not recognise as a repeat."""
+    [delivery] = new_recipient(access).kill(1)
+    monkeypatch.setattr("postseal.delivery.dead_letters.redrive_one", AsyncMock(return_value=None))
+    with pytest.raises(AdminError, match="repeat the call"):
+        run_operation(access, redrive, RedriveOne("apollo", str(delivery)))

@@ -86,10 +86,10 @@ WITH listed AS MATERIALIZED (
     SELECT w.name, d.stream
     FROM unnest(%(names)s::text[]) AS w (name)
     LEFT JOIN LATERAL (
-        SELECT d.stream, d.mode FROM destinations d
+        SELECT d.stream, d.mode, d.disabled_reason FROM destinations d
         WHERE d.tenant = %(tenant)s AND d.project = %(project)s AND d.destination BETWEEN w.name AND w.name
         ORDER BY d.destination LIMIT 1
-    ) AS d ON d.mode = 'pull'
+    ) AS d ON d.mode = 'pull' AND d.disabled_reason IS DISTINCT FROM 'deleted'
     UNION ALL
     SELECT destination, stream FROM destinations
     WHERE %(is_for_all)s AND tenant = %(tenant)s AND project = %(project)s AND mode = 'pull'

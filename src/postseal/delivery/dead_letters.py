@@ -662,6 +662,8 @@ async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminErr
     elif found.state == "dead" and found.destination_disabled_reason == "retired":
         return AdminError(Reason.CONFLICT, "the dead letter cannot be sent because its device is retired: dismiss it")
     elif found.state == "dead":
+        if await operator.execute(FIND_ONE + _HAS_PAYLOAD, project=request.project, delivery=UUID(request.delivery)):
+            return AdminError(Reason.CONFLICT, "the delivery's last attempt failed during this call: repeat the call")
         return AdminError(
             Reason.CONFLICT, "the payload has expired and was deleted: enqueue a new delivery, and dismiss this one"
         )

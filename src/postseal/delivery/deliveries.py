@@ -525,6 +525,9 @@ async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
         raise AdminError(Reason.CONFLICT, f"destination {found.destination!r} is disabled: enable it first")
     span = pending.Span(found.stream, through=found.sequence, after=found.sequence - 1)
     if not (await pending.send_now(operator.connection, operator.tenant, [span])).changed:
+        if found.attempt == found.attempt_limit:
+            problem = "the lease of the last attempt has expired, so the next claim makes the delivery a dead letter"
+            raise AdminError(Reason.CONFLICT, f"{problem}: use `postseal dead-letter redrive` after that")
         await pending.resume(operator.connection, operator.tenant, [found.stream])  # A worker may have its own pause.
     await operator.audit("delivery.send-now", request.project, delivery=request.delivery)
 
@@ -589,6 +592,8 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
         state = (await _require(connection, tenant, [project], delivery)).state
         if state == "cancelled":
             return Cancelled.CANCELLED
+        if state in ("pending", "delivering"):
+            raise AdminError(Reason.CONFLICT, "the delivery was queued during this call: cancel it again")
         advice = "use `postseal dead-letter dismiss`" if state == "dead" else "nothing is left to cancel"
         raise AdminError(Reason.CONFLICT, f"the delivery is {state} already: {advice}")
     detail = {"delivery": str(delivery), "ended": outcome}

@@ -620,3 +620,12 @@ async def test_a_smaller_payload_limit_does_not_discard_an_accepted_broadcast(
     assert isinstance(await enqueue_one(strict, delivery_request("a")), NotEnqueued)
     await drain(strict)
     assert [keys(device) for device in devices] == [["command-1"]] * 3
+
+
+@pytest.mark.usefixtures("devices")
+async def test_a_deleted_destination_is_unknown_at_once(outbox: Outbox, access: Access):
+    with as_owner(access) as owner:
+        owner.execute(
+            "UPDATE destinations SET disabled_at = now(), disabled_reason = 'deleted' WHERE destination = 'a'"
+        )
+    assert (await send(outbox, "key", ["a", "b"])).unknown == ["a"]
