@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import threading
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +14,12 @@ from postseal.device import Device, DeviceError, Event, EventInvalid, HomeUnusab
 from until import WAIT_LIMIT_S, until
 
 CLOSES_ALL_DESCRIPTORS = """
+gc.unfreeze()  # The exit must finalise the modules, as it does in an application.
 device = Device(home)
 send(device, 1)
 os.closerange(3, 256)
 for _ in range(10):
-    os.open(f"{home}.log", os.O_RDWR | os.O_CREAT)
+    os.open(f"{home}.log", os.O_RDWR)
 for call in (lambda: send(device, 2), lambda: Device(home)):
     try:
         call()
@@ -29,8 +31,9 @@ for call in (lambda: send(device, 2), lambda: Device(home)):
 @pytest.mark.parametrize("end", ["", "device.close()"])
 def test_a_daemon_that_closes_all_descriptors_loses_no_event(plane: Plane, home: Path, opened: Opened, end: str):
     """Regression: `send` succeeded, but SQLite wrote the events into the application's next file."""
+    Path(f"{home}.log").write_bytes(content := b"line\n" * 200_000)  # A checkpoint could read it as the WAL.
     assert run_program(home, CLOSES_ALL_DESCRIPTORS + end).count("has closed the file descriptors") == 2
-    assert Path(f"{home}.log").read_bytes() == b""
+    assert Path(f"{home}.log").read_bytes() == content
     opened(home).sync()
     assert plane.numbers("sensor") == [1]
 
@@ -154,7 +157,8 @@ def test_data_that_contains_itself_is_invalid(device: Device):
         device.send("acme.rows", data)
 
 
-def test_an_async_block_ends_although_its_handler_needs_the_event_loop(plane: Plane, device: Device):
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_an_async_block_waits_for_a_handler_that_needs_the_event_loop(plane: Plane, device: Device, is_cancelled: bool):
     async def run() -> None:
         loop, started, leaving = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
 
@@ -166,9 +170,12 @@ def test_an_async_block_ends_although_its_handler_needs_the_event_loop(plane: Pl
             asyncio.run_coroutine_threadsafe(work(), loop).result(WAIT_LIMIT_S)
             handled.set()
 
-        async with device.connected(handle):
-            await started.wait()
-            leaving.set()
+        with pytest.raises(asyncio.CancelledError) if is_cancelled else nullcontext():
+            async with device.connected(handle):
+                await started.wait()
+                loop.call_soon(leaving.set)
+                if is_cancelled:
+                    asyncio.current_task().cancel()
         assert handled.is_set()
 
     handled = threading.Event()

@@ -51,12 +51,20 @@ class ConnectedBlock:
 
     async def __aexit__(self, error_type: object = None, *_: object) -> None:
         """Wait in a thread, because a running handler may need the event loop."""
-        from postseal.threads import run_in_thread  # noqa: PLC0415 - a device starts faster without asyncio
+        import asyncio  # noqa: PLC0415 - a device starts faster without it
+
+        from postseal.threads import run_in_thread  # noqa: PLC0415 - the same
 
         try:
-            await run_in_thread(lambda: self.__exit__(error_type))
+            stopped = run_in_thread(lambda: self.__exit__(error_type))
         except Unavailable:  # No thread can start.
             self.__exit__(error_type)
+            return
+        try:
+            await asyncio.shield(stopped)
+        except asyncio.CancelledError:  # Only a second cancellation abandons the handlers.
+            await stopped
+            raise
 
 
 class Background:
