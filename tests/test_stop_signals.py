@@ -279,7 +279,7 @@ run_until_signal(flow(), {library}.run)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_in_a_finalizer_still_stops_a_command(number: signal.Signals) -> None:
+def test_a_signal_in_a_finaliser_still_stops_a_command(number: signal.Signals) -> None:
     """Regression: a worker ignored a Ctrl-C that arrived during its imports."""
     program = f"""
 import sys, time, postseal.cli

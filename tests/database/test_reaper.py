@@ -272,3 +272,11 @@ def test_a_migration_sends_each_query_as_one_message(access: Access, tmp_path: P
         migrate(connection, access.prefix, access.passfile)
         connection.pgconn.untrace()
     assert set(re.findall(r"\tF\t\d+\t(\w+)", (tmp_path / "trace").read_text())) == {"Query"}
+
+
+def test_an_outage_is_not_reported_as_a_frozen_process(access: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(module, "CHECK_EVERY_S", 0.01)
+    monkeypatch.setattr(module, "connect", attempts := Mock(side_effect=psycopg.OperationalError("Connection refused")))
+    with Reaper(access, log := Mock()).running(as_owner=False):
+        until(lambda: attempts.call_count > 1)
+    log.warning.assert_not_called()

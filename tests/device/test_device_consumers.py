@@ -93,16 +93,18 @@ def test_a_forked_child_neither_reads_nor_moves_its_parents_subscription(plane: 
 from postseal.consumer import Feed
 feed = Feed({plane.url!r}, {credential(plane, "consumer")!r}, project="apollo", subscription="billing")
 event = next(feed)
+feed.ack(event)  # The parent never saves this.
 if not os.fork():
-    feed.ack(event)
-    try:
-        next(feed)
-    except ValueError as error:
-        print(error, flush=True)
+    for call in (lambda: feed.ack(event), lambda: next(feed)):
+        try:
+            call()
+        except ValueError as error:
+            print(error, flush=True)
     feed.close()
     os._exit(0)
 os.wait()"""
-    assert "Open the feed after the fork" in run_program(tmp_path, code)
+    advice = [line.partition(". ")[2] for line in run_program(tmp_path, code).splitlines()]
+    assert advice == ["Call `ack` in that process.", "Open the feed after the fork."]
     with Feed(plane.url, credential(plane, "consumer"), project=PROJECT, subscription="billing") as feed:
         assert next(feed).sequence == 1
 

@@ -5,7 +5,6 @@ import gc
 import itertools
 import logging
 import math
-import os
 import re
 import socket
 import ssl
@@ -668,15 +667,6 @@ def test_a_dropped_feed_reports_its_unsaved_cursor(project: Project, caplog: pyt
     del feed
     gc.collect()
     assert "a feed was not closed" in caplog.text
-
-
-def test_a_forked_child_cannot_acknowledge(project: Project, monkeypatch: pytest.MonkeyPatch):
-    project.send(project.a, 1)
-    with feed_of(project, subscription="billing") as feed:
-        event = next(feed)
-        monkeypatch.setattr(feed, "_reader_pid", os.getppid())
-        with pytest.raises(ValueError, match="Call `ack` in that process"):
-            feed.ack(event)
 
 
 @pytest.mark.anyio

@@ -114,7 +114,7 @@ def _reset_inherited_state() -> None:
 
 
 def _repeat_lost_signal(lost: "sys.UnraisableHookArgs") -> None:
-    """Send a signal again if Python has discarded its exception, as it does in finalizers and in parts of an import."""
+    """Send a signal again if Python has discarded its exception, as it does in finalisers and in parts of an import."""
     match lost.exc_value:
         case KeyboardInterrupt():
             number = signal.SIGINT
