@@ -20,7 +20,7 @@ from served import Site
 
 from fleet import as_owner, enrol
 from postseal.database.access import Access
-from postseal.delivery.destinations import MAX_TESTS_PER_TENANT
+from postseal.delivery.destinations import MAX_TESTS_PER_PROJECT
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.push.secrets import SignatureInvalid, Verifier
 from postseal.rules.delivery import ADVICE, AttemptResult, Code
@@ -418,25 +418,29 @@ def test_destination_tests_share_one_sender_that_keeps_no_connection(
         assert len(receiver.peers) == 2
 
 
-def test_concurrent_tests_are_limited_per_tenant_and_process(
+def test_concurrent_tests_are_limited_per_project_tenant_and_process(
     publisher: Publisher, operator: str, site: Site, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Unlimited tests of a silent receiver would use up the descriptors that other tenants need."""
     test = f"{DESTINATIONS}/bills/test"
     other = new_publisher(site, folder)
     other_operator = other.credential("operator")
-    with receiving() as receiver, ThreadPoolExecutor(MAX_TESTS_PER_TENANT) as pool, ExitStack() as sockets:
+    with receiving() as receiver, ThreadPoolExecutor(MAX_TESTS_PER_PROJECT) as pool, ExitStack() as sockets:
         silent = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
         silent.settimeout(TIMEOUT_S)
         create(publisher, operator, url=f"http://127.0.0.1:{silent.getsockname()[1]}/")
         create(other, other_operator, url=receiver.url)
-        for _ in range(MAX_TESTS_PER_TENANT):
+        for _ in range(MAX_TESTS_PER_PROJECT):
             pool.submit(publisher.order, test, credential=operator)
             sockets.enter_context(silent.accept()[0])
         silent.close()
         assert publisher.order(test, credential=operator).status == 503
+        in_other_project, neighbour = test.replace("apollo", "zeus"), publisher.credential("operator", "zeus")
+        assert publisher.order(in_other_project, credential=neighbour).status == 404  # Admitted, but "bills" is absent.
+        monkeypatch.setattr("postseal.delivery.destinations.MAX_TESTS_PER_TENANT", MAX_TESTS_PER_PROJECT)
+        assert publisher.order(in_other_project, credential=neighbour).status == 503
         assert other.order(test, credential=other_operator).document["delivered"] is True
-        monkeypatch.setattr("postseal.delivery.destinations.MAX_TESTS", MAX_TESTS_PER_TENANT)
+        monkeypatch.setattr("postseal.delivery.destinations.MAX_TESTS", MAX_TESTS_PER_PROJECT)
         assert other.order(test, credential=other_operator).status == 503
     assert publisher.order(test, credential=operator).status == 200
 

@@ -57,6 +57,7 @@ SKIPPED: Final = "destination.skip"
 """The audit action by which `verify` and `recover` recognise skipped sequences."""
 MAX_TESTS: Final = 64
 MAX_TESTS_PER_TENANT: Final = 4
+MAX_TESTS_PER_PROJECT: Final = 3
 
 PATH: Final = "/v1/admin/projects/{project}/destinations"
 
@@ -664,7 +665,7 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
 _CHECK_THE_SERVER: Final = "the server's proxy, network or clock may be the cause: run this test there for details"
 _STILL_DISABLED: Final = "The destination is disabled: its deliveries wait for `postseal destination enable`."
 _STILL_WAITING: Final = "Deliveries wait for a retry: skip the wait with `postseal delivery send-now --all`."
-_running_tests: list[str] = []  # The tenant of each test.
+_running_tests: list[tuple[str, str]] = []  # The tenant and project of each test.
 
 
 class TestResult(Result, omit_defaults=True):
@@ -707,14 +708,19 @@ def _test_view(result: Document) -> View:
 async def send_test(operator: Operator, request: DestinationName) -> TestResult:
     """Send a signed test request. It is not a delivery. After a failure, other addresses of the host are tried."""
     # A test holds two sockets until the receiver responds. Without a limit, a tenant could use up all descriptors.
-    if _running_tests.count(operator.tenant) >= MAX_TESTS_PER_TENANT or len(_running_tests) >= MAX_TESTS:
+    test = (operator.tenant, request.project)
+    if (
+        _running_tests.count(test) >= MAX_TESTS_PER_PROJECT
+        or sum(tenant == operator.tenant for tenant, _ in _running_tests) >= MAX_TESTS_PER_TENANT
+        or len(_running_tests) >= MAX_TESTS
+    ):
         problem = "too many destination tests are running: wait for one to end, then test again"
         raise Unavailable(problem, is_excess=True)
-    _running_tests.append(operator.tenant)
+    _running_tests.append(test)
     try:
         return await _probe(operator, request)
     finally:
-        _running_tests.remove(operator.tenant)
+        _running_tests.remove(test)
 
 
 def _advise(result: AttemptResult, url: str, *, is_local: bool) -> str | None:
