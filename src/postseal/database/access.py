@@ -340,9 +340,7 @@ class Reaper:
         self._roles = {f"{access.prefix}_{part}": part for part in Part}
         self._log = log
         self._transactions: set[tuple[str, str]] | None = None
-        self._why_unchecked: dict[str, str] = {}
         self._failures = Throttle(every_s=600)
-        self._is_tracked = True
         self._waiting_since_s: dict[str, float] = {}
         self._terminated_s: dict[str, float] = {}  # Infinite once the session is reported as stuck.
 
@@ -369,14 +367,15 @@ class Reaper:
                         self._report_failure(conninfo, error)
 
     def _report_failure(self, conninfo: str, error: psycopg.Error) -> None:
+        """Warn of any failure but an outage, which the rest of the process reports."""
         if not isinstance(error, psycopg.OperationalError):
-            why, advice = type(error).__name__, CATALOG_ADVICE
+            self._warn_unchecked(why=type(error).__name__, advice=CATALOG_ADVICE)
         elif is_password_refused(conninfo, error) or re.search(SERVER_FULL, str(error)):
-            why, advice = explain_connect_error(conninfo, error), CONNECTION_ADVICE
-        else:
-            return  # The rest of the process reports an outage.
-        if self._failures.admit(why=why):
-            self._log.warning("database_sessions_unchecked", why=why, advice=advice)
+            self._warn_unchecked(why=explain_connect_error(conninfo, error), advice=CONNECTION_ADVICE)
+
+    def _warn_unchecked(self, **fields: str) -> None:
+        if self._failures.admit(**fields):
+            self._log.warning("database_sessions_unchecked", **fields)
 
     async def _watch(self, conninfo: str, stop: threading.Event) -> None:
         # Planning these queries takes longer than running them. The embedded database has no pooler.
@@ -394,10 +393,9 @@ class Reaper:
             for pid, role, why, _ in await _fetch(connection, TERMINATE_APPLICATIONS, parameters):
                 self._log.warning("database_session_terminated", role=role, backend=pid, why=why)
         [[is_tracked]] = await _fetch(connection, "SELECT current_setting('track_activities')::boolean", {})
-        if self._is_tracked and not is_tracked:
+        if not is_tracked:
             advice = "Turn it on in PostgreSQL. Until then, a frozen process may keep its locks."
-            self._log.warning("database_sessions_unchecked", why="track_activities is off", advice=advice)
-        self._is_tracked = is_tracked
+            self._warn_unchecked(why="track_activities is off", advice=advice)
         transactions = set(await _fetch(connection, TRANSACTIONS, {}))
         lasting = transactions if self._transactions is None else transactions & self._transactions
         self._transactions = transactions
@@ -411,18 +409,14 @@ class Reaper:
         self._terminated_s = {position: at_s for position, at_s in self._terminated_s.items() if position in waiting}
 
     async def _check_as(self, role: str, now_s: float) -> list[str]:
-        """Run `_terminate_frozen` on a new connection. A repeated failure is logged once."""
+        """Run `_terminate_frozen` on a new connection."""
         conninfo = self._access.of(self._roles[role])
         try:
             async with await connect(conninfo, prepare=False) as connection:
-                waiting = await self._terminate_frozen(connection, now_s)
+                return await self._terminate_frozen(connection, now_s)
         except psycopg.OperationalError as error:
-            if (why := explain_connect_error(conninfo, error)) != self._why_unchecked.get(role):
-                self._why_unchecked[role] = why
-                self._log.warning("database_sessions_unchecked", role=role, why=why, advice=CONNECTION_ADVICE)
+            self._warn_unchecked(role=role, why=explain_connect_error(conninfo, error), advice=CONNECTION_ADVICE)
             return []
-        self._why_unchecked.pop(role, None)
-        return waiting
 
     async def _terminate_frozen(self, connection: Connection, now_s: float) -> list[str]:
         """Terminate the frozen sessions of one role. Returns the `position` of each session awaiting its client."""
