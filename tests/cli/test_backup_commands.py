@@ -52,6 +52,8 @@ def test_commands_report_their_success_if_stdout_is_closed(on_database: Cli, acc
     with closed, empty_database(access) as target:
         assert "The migration succeeded" in on_database("migrate", "--json").why
         assert "The recovery succeeded" in on_database("recover", "--json").why
+        assert "The sweep is complete" in on_database("sweep", "--once", "--json").why
+        assert "The batch is complete" in on_database("worker", "--once", "--json").why
         assert "The backup succeeded" in on_database("backup", "--to", tmp_path / "archive").why
         restored = on_database("restore", "--from", tmp_path / "archive", "--database-url", target.owner)
     assert "The restore has committed" in restored.why

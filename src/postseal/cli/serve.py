@@ -26,6 +26,7 @@ from postseal.cli.output import (
     database_errors,
     echo,
     fail,
+    output_errors,
     print_json,
     print_table,
     record,
@@ -161,9 +162,11 @@ def worker(
         access.check()
         if once:
             try:
-                session.print(run_until_signal(run_once(access), uvloop.run))
+                batch = run_until_signal(run_once(access), uvloop.run)
             except TimeoutError:
                 fail(f"The batch timed out after {settings.batch_timeout_s:g} s. Its deliveries will be retried.")
+            with output_errors("The batch is complete"):
+                session.print(batch)
             return
         uvloop.run(run(access))
     _log.info("stopped")
@@ -216,7 +219,8 @@ def sweep(
         if once:
             with explaining_interruption(lambda: say(OUTCOME_UNKNOWN)):
                 counts = run_until_signal(run_once(access), uvloop.run)
-            session.print({"swept": counts.swept, "expiriesSet": counts.expiries_set})
+            with output_errors("The sweep is complete"):
+                session.print({"swept": counts.swept, "expiriesSet": counts.expiries_set})
             return
         uvloop.run(run(access))
     _log.info("stopped")
