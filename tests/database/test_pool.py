@@ -668,9 +668,9 @@ async def test_the_log_keeps_the_cause_of_a_failure(single: Database) -> None:
 
     with capture_logs() as logged:
         for work in (lose, divide, fill):
-            with logs.logging_errors("step_failed"):
+            with logs.logging_errors("step_failed", step=work.__name__):
                 await single.transact(work, tenant=None, kind="step")
-    lost, unavailable, divided, full, *_ = logged
+    lost, unavailable, divided, full, _unavailable = logged
     assert "free some space" in full["advice"]
     assert (lost["kind"], bool(lost["why"])) == ("step", True)
     assert "database_failed" in unavailable["why"]

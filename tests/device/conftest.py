@@ -167,3 +167,9 @@ def running(tmp_path: Path) -> Iterator[Running]:
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))
         yield lambda access: running_plane(access, tmp_path / "keys", port=reservation.getsockname()[1])
+
+
+@pytest.fixture
+def report_every_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the pause between the reports of a device."""
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0.0)

@@ -1,31 +1,26 @@
 """What an operator sees of real devices: statuses, reports and rejected events."""
 
-import errno
 import json
 import os
 import shutil
-import sqlite3
-import subprocess
 import threading
 import time
 from base64 import b64encode
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from hostile import between, forward, listening
-from plane import PROJECT, Opened, Plane, beat, program, run_program, running_plane, send, set_url
+from plane import PROJECT, Opened, Plane, running_plane, send, set_url
 
-from disks import in_own_namespace, mounted, read_only
 from postseal.database.pool import Database, Part
 from postseal.delivery.commands import OneCommand, show_command
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.enqueue import outbox_of
-from postseal.device import Device, Event, Reject, background, repair, report, system
-from postseal.device.database import database_error
-from postseal.errors import AdminError, DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Repaired, Unreachable
+from postseal.device import Device, Reject, background, report
+from postseal.errors import AdminError, DeviceError, Unreachable
 from postseal.fleet import alert_rules, health
 from postseal.fleet.health import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
 from postseal.fleet.rejected_events import (
@@ -48,10 +43,7 @@ OUTBOX = {"project": PROJECT, "waiting": 3, "oldestAgeS": 60, "rejected": 1}
 EVENT = {"number": 1, "project": PROJECT, "kind": "a.b", "reason": "payload_invalid", "detail": ""}
 REPORT = {"clientVersion": "1.0", "instance": "a", "outboxes": [OUTBOX], "rejectedEvents": [EVENT]}
 
-
-@pytest.fixture(autouse=True)
-def report_every_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(report, "REPORT_INTERVAL_S", 0.0)
+pytestmark = pytest.mark.usefixtures("report_every_sync")
 
 
 def shown(plane: Plane) -> health.Device:
@@ -232,359 +224,6 @@ def test_an_idle_device_keeps_reporting(plane: Plane, device: Device, monkeypatc
         until(lambda: shown(plane).reported_at_ms != first_ms)
 
 
-def test_an_idle_clone_is_found_until_the_key_changes(plane: Plane, home: Path, opened: Opened):
-    copy, original = opened(shutil.copytree(home, home.with_name("copy"))), opened(home)
-    for device in (original, copy, copy):  # So far, this could be a move to another machine.
-        device.sync()
-    assert shown(plane).statuses == ["online"]
-    original.sync()
-    original.sync()
-    assert shown(plane).status == "cloned"
-    copy.recover()
-    copy.sync()
-    assert shown(plane).statuses == ["online"]
-
-
-def test_a_volume_that_returns_to_an_earlier_machine_is_no_clone(
-    plane: Plane, home: Path, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
-    """A scheduler moves a container and its volume between nodes, which keep running."""
-    monkeypatch.setattr(system, "BOOT_ID", boot_id := tmp_path / "boot_id")
-    for node in "ababa":
-        boot_id.write_text(node)
-        opened(home).sync()
-    assert shown(plane).statuses == ["online"]
-    copy = opened(shutil.copytree(home, home.with_name("copy")))
-    for device in (copy, opened(home)):
-        device.sync()
-    assert shown(plane).status == "cloned"
-
-
-def test_a_disk_fault_does_not_look_like_a_clone(plane: Plane, home: Path, opened: Opened):
-    def fail(file: Path, *_: object) -> None:
-        raise OSError(errno.EIO, "Input/output error", file)
-
-    opened(home).sync()
-    device = opened(shutil.copytree(home, home.with_name("moved")))
-    device.sync()
-    with pytest.MonkeyPatch.context() as patched:
-        read = Path.read_text
-        patched.setattr(Path, "read_text", lambda file, *args: (fail if file.name == "instance" else read)(file, *args))
-        patched.setattr(report, "replace_private", fail)
-        device.sync()
-    device.sync()
-    assert shown(plane).statuses == ["online"]
-
-
-@pytest.mark.parametrize("damage", [b"", bytes(33), b"\xff" * 33], ids=["empty", "zeros", "ones"])
-def test_a_damaged_instance_does_not_look_like_a_clone(plane: Plane, home: Path, device: Device, damage: bytes):
-    """Regression: the next value depended only on the file's content, so the same damage led to an earlier value."""
-    for content in (damage, b"other", damage):
-        (home / "instance").write_bytes(content)
-        device.sync()
-    for _ in range(2):  # A faulty bit flips back.
-        content = (home / "instance").read_bytes()
-        (home / "instance").write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
-        device.sync()
-    assert shown(plane).statuses == ["online"]
-
-
-@pytest.mark.parametrize("gets_lock", [True, False])
-def test_two_processes_that_start_together_report_one_instance(
-    home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, *, gets_lock: bool
-):
-    first, second, seen = opened(home), opened(home), list[str]()
-    transaction = first._store.transaction
-
-    def let_the_second_pass(**options: Any) -> object:
-        seen.append(second._workers._reporter._instance())
-        if not gets_lock:
-            raise HomeUnusable("the database is locked")
-        return transaction(**options)
-
-    monkeypatch.setattr(first._store, "transaction", let_the_second_pass)
-    assert [first._workers._reporter._instance()] == seen
-
-
-@pytest.mark.parametrize("has_cached_key", [False, True])
-def test_a_damaged_key_blocks_the_device_until_it_is_restored(
-    plane: Plane, home: Path, opened: Opened, *, has_cached_key: bool
-):
-    """Regression: the device could not sign its report, and its other requests kept it online."""
-    device, [file] = opened(home), (home / "keys").iterdir()
-    if has_cached_key:
-        device.sync()
-    intact = file.read_bytes()
-    for content, status, reason in ((b"damaged", "blocked", "key_unusable"), (intact, "online", None)):
-        file.write_bytes(content)
-        device.sync()
-        assert (shown(plane).status, shown(plane).blocked_reason) == (status, reason)
-
-
-EXPIRE = "UPDATE credentials SET expires_at = now() - interval '2 days' WHERE tenant = %s"
-RETIRE_KEY = "UPDATE keys SET state = 'verify-only' WHERE tenant = %s"
-REPORT_FAULT = "UPDATE presence SET blocked = 'disk_full' WHERE tenant = %s"
-
-
-@pytest.mark.parametrize(
-    ("changes", "reason"),
-    [
-        ([EXPIRE], "credential_expired"),
-        ([EXPIRE, REPORT_FAULT], "disk_full"),
-        ([EXPIRE, REPORT_FAULT.replace("disk_full", "locked_out")], "reported_locked_out"),
-        ([EXPIRE, REPORT_FAULT.replace("disk_full", "credential_expired")], "reported_credential_expired"),
-        ([RETIRE_KEY], "locked_out"),
-        ([EXPIRE, RETIRE_KEY, REPORT_FAULT], "locked_out"),
-        ([EXPIRE, "UPDATE keys SET state = 'retiring', accept_until = 'infinity' WHERE tenant = %s"], "locked_out"),
-        ([EXPIRE, "UPDATE tenants SET recovery_days = 1 WHERE tenant = %s"], "locked_out"),
-        (["UPDATE credentials SET revoked_at = now() WHERE tenant = %s"], "locked_out"),
-    ],
-)
-def test_the_reason_says_whether_a_device_recovers_by_itself(
-    plane: Plane, device: Device, changes: list[Any], reason: str
-):
-    for change in changes:
-        plane.query(change)
-    assert (shown(plane).status, shown(plane).blocked_reason) == ("blocked", reason)
-    device._store.write("UPDATE device SET credential = credential || 'x'")  # The service has cached the credential.
-    send(device, 1)
-    with suppress(DeviceError):
-        device.sync(retry_for_s=0)
-    assert plane.numbers("sensor") == ([] if reason == "locked_out" else [1])
-
-
-@pytest.mark.parametrize("fault", ["disk_full", "disk_read_only"])
-def test_an_unwritable_disk_blocks_the_device(plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, fault: str):
-    if in_own_namespace(f"{__file__}::{request.node.name}"):
-        return
-    with mounted(tmp_path / "disk", 2) as disk:
-        plane.enrol(disk / "home", "sensor")
-        if fault == "disk_full":
-            with suppress(OSError):
-                (disk / "others").write_bytes(bytes(2 << 20))
-        with (
-            nullcontext() if fault == "disk_full" else read_only(disk),
-            Device(disk / "home") as device,
-            suppress(DeviceError),
-        ):
-            device.sync()
-        assert (shown(plane).status, shown(plane).blocked_reason) == ("blocked", fault)
-        (disk / "others").unlink(missing_ok=True)
-        with Device(disk / "home") as device:
-            device.sync()
-        assert shown(plane).statuses == ["online"]
-
-
-@pytest.mark.parametrize("process", ["application", "sync", "receive"])
-def test_a_damaged_outbox_on_a_full_disk_blocks_the_device(
-    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, process: str
-):
-    """Regression: the device could not read its credential, so it only fell silent."""
-    if in_own_namespace(f"{__file__}::{request.node.name}"):
-        return
-    with mounted(tmp_path / "disk", 2) as disk:
-        plane.enrol(home := disk / "home", "sensor")
-        with Device(home) as device:
-            device.send_all([Event("heartbeat", beat(1))] * 300)
-            device._store.disconnect_if_idle()
-            with (home / "device.db").open("r+b") as file:
-                file.write(bytes(4_096))
-            with suppress(OSError):
-                (disk / "others").write_bytes(bytes(2 << 20))
-            if process == "application":
-                with pytest.raises(OutboxFull, match="too full to repair it"):
-                    device.sync()
-            else:
-                code = f"from postseal.cli import own_device; own_device.run([{process!r}, '--home', home])"
-                ran = subprocess.run(program(home, code), capture_output=True, text=True, check=False)
-                assert (ran.returncode, "too full to repair it" in ran.stderr) == (1, True)
-            assert (shown(plane).status, shown(plane).blocked_reason) == ("blocked", "disk_full")
-            (disk / "others").unlink()
-            assert (device.sync().acknowledged, shown(plane).statuses) == (300, ["online"])
-
-
-def test_a_damaged_outbox_on_a_read_only_disk_blocks_the_device(
-    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest
-):
-    if in_own_namespace(f"{__file__}::{request.node.name}"):
-        return
-    with mounted(tmp_path / "disk", 2) as disk:
-        plane.enrol(home := disk / "home", "sensor")
-        (home / "device.db").write_bytes(bytes(4_096))
-        with read_only(disk):
-            run_program(home, "from postseal.cli import own_device; own_device.run(['sync', '--home', home])", 1)
-    assert shown(plane).blocked_reason == "disk_read_only"
-
-
-def test_an_unreadable_outbox_is_reported_once_and_its_end_at_once(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr(report, "REPORT_INTERVAL_S", 1e6)
-    reporter, stop = device._workers._reporter, threading.Event()
-    monkeypatch.setattr(reporter, "_send_fault", send_fault := Mock(wraps=reporter._send_fault))
-    with monkeypatch.context() as patched:
-        patched.setattr(device.outbox, "streams", Mock(side_effect=HomeUnusable("a read failed")))
-        for _ in range(2):
-            reporter.send_if_due(stop)
-    assert (send_fault.call_count, shown(plane).blocked_reason) == (1, "home_unusable")
-    reporter.send_if_due(stop)
-    assert shown(plane).statuses == ["online"]
-
-
-@pytest.mark.parametrize("command", ["sync", "receive"])
-@pytest.mark.parametrize(
-    ("setup", "problem"),
-    [
-        ("store.VERSION += 1; store.has_our_schema = lambda _: False", "another release"),
-        ("sys.modules['keyring'] = None; open(home + '/keyring', 'x')", "needs a library"),
-    ],
-    ids=["release", "library"],
-)
-def test_a_command_from_the_wrong_installation_does_not_block_the_device(
-    plane: Plane, home: Path, command: str, setup: str, problem: str
-):
-    """Regression: a healthy device stayed blocked until its next report, which may be a day away."""
-    imports = "from postseal.cli import own_device; from postseal.device import store"
-    code = f"{imports}; {setup}; own_device.run([{command!r}, '--home', home])"
-    ran = subprocess.run(program(home, code), capture_output=True, text=True, check=False)
-    assert (problem in ran.stderr, shown(plane).blocked_reason) == (True, None)
-
-
-def test_a_fault_report_ignores_an_outdated_snapshot_while_the_database_is_readable(
-    plane: Plane, home: Path, opened: Opened
-):
-    device, [key] = opened(home), (home / "keys").iterdir()
-    snapshot = repair.read_snapshot(home / "device.db")
-    assert snapshot
-    snapshot["device"][0]["credential"] = "replaced"
-    repair.write_snapshot(home / "device.db-copy", snapshot, durable=False)
-    key.write_bytes(b"damaged")
-    device._workers._reporter.send_if_due(threading.Event())
-    assert shown(plane).blocked_reason == "key_unusable"
-
-
-def test_a_report_that_outlasts_its_device_does_not_block_it(plane: Plane, device: Device):
-    device.close()
-    device._workers._reporter.send_if_due(threading.Event())
-    assert shown(plane).blocked_reason is None
-
-
-def test_a_nearly_full_disk_blocks_the_device_only_once_a_send_fails(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    """Regression: the alert said that the device cannot send, although its events fitted into free pages."""
-    disk_bytes = system.disk_bytes
-    monkeypatch.setattr(system, "disk_bytes", lambda _: (1 << 30, 1 << 19))
-    send(device, 1)
-    assert (device.sync().acknowledged, shown(plane).statuses) == (1, ["online"])
-    with pytest.raises(OutboxFull):
-        device.send_all(Event("heartbeat", beat(n)) for n in range(100))
-    device.sync()
-    assert shown(plane).blocked_reason == "disk_full"
-    monkeypatch.setattr(system, "disk_bytes", disk_bytes)
-    device.sync()
-    assert shown(plane).statuses == ["online"]
-
-
-def test_only_rejected_events_that_fill_the_outbox_block_the_device(plane: Plane, home: Path, opened: Opened):
-    device = opened(home, max_pending=2)
-    device.send("acme.unknown", {})
-    device.sync()
-    device.send("acme.unknown", {})
-    device._workers._reporter.send_if_due(threading.Event())
-    assert shown(plane).statuses == ["refusing", "online"]  # The outbox is full, but a sync may make room.
-    device.sync()
-    assert (shown(plane).statuses, shown(plane).blocked_reason) == (["blocked", "refusing", "online"], "outbox_full")
-    device.outbox.drop(1)
-    device.sync()
-    assert shown(plane).statuses == ["refusing", "online"]
-
-
-def test_a_finished_repair_is_no_fault(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    """Regression: the device stayed blocked until its next run."""
-    monkeypatch.setattr(device.outbox, "measure_spare_bytes", Mock(side_effect=Repaired("repaired")))
-    device.sync()
-    assert shown(plane).blocked_reason is None
-
-
-def test_a_busy_write_lock_during_a_shutdown_is_no_fault(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    """Regression: a shutdown waits only briefly for the lock, and the last report then left the device blocked."""
-    monkeypatch.setattr("postseal.device.store.STOPPING_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(device._store, "is_stopping", True)
-    with device._store._file_lock.hold(0, 0):
-        device._store._file_lock.refused_since_s = 0.0  # As if another process held the lock.
-        assert device._workers._reporter.send_if_due(threading.Event())
-    assert shown(plane).blocked_reason is None
-
-
-def test_an_unsigned_fault_has_a_known_code_and_stays_in_its_tenant_and_projects(
-    service: Plane, opened: Opened, tmp_path: Path
-):
-    plane, other = service.with_tenant(PROJECT, "zeus"), service.with_tenant()
-    plane.enrol(tmp_path / "old", "sensor")
-    plane.enrol(tmp_path / "new", "sensor", PROJECT, "zeus", adds_key=True)
-    plane.enrol(tmp_path / "neighbour", "neighbour")
-    other.enrol(tmp_path / "other", "sensor")
-    http = opened(tmp_path / "old")._workers.down
-    for code, reason in (("key_unusable", ""), ("example.com/help", "request_invalid")):
-        assert http.send("/v1/device/fault", json.dumps({"code": code}).encode(), "application/json").reason == reason
-    select = "SELECT device, project, blocked FROM presence WHERE tenant = %s AND blocked IS NOT NULL"
-    assert (plane.query(select), other.query(select)) == ([("sensor", PROJECT, "key_unusable")], [])
-    assert not http.post(REPORT_PATH, REPORT | {"outboxes": []}).reason
-    assert plane.query(select) == []
-
-
-def test_a_report_counts_the_events_that_repairs_have_lost(plane: Plane, home: Path, opened: Opened):
-    with Device(home) as device:
-        device.sync()
-        assert shown(plane).lost_events is None
-        send(device, 1, 2, 3)
-    (home / "device.db").write_bytes(b"damaged" * 1_000)
-    opened(home).sync()
-    assert (shown(plane).lost_events, shown(plane).statuses) == (3, ["online"])
-    assert "`events_lost`" in opened(home).status().conditions[0].advice
-    shutil.rmtree(home / "damaged-1")
-    opened(home).sync()
-    assert shown(plane).lost_events is None
-
-
-def test_gaps_that_were_never_acknowledged_raise_no_alert(plane: Plane, home: Path, opened: Opened):
-    """`outbox drop` leaves such gaps on purpose, and a repair counts its own."""
-    device = opened(home)
-    device._store.write("UPDATE streams SET next = next + 2")
-    assert (device.sync().filled, device.status().conditions, shown(plane).lost_events) == (2, [], None)
-
-
-def test_events_missing_on_both_sides_stay_in_the_status_and_the_report(plane: Plane, home: Path, opened: Opened):
-    for total in (2, 4):
-        with Device(home) as device:
-            device._store.write("UPDATE streams SET next = next + 2, contiguous = next + 1, highest = next + 1")
-            device.sync()
-        [condition] = Device.inspect(home).conditions
-        assert (condition.code, shown(plane).lost_events) == ("events_lost", total)
-    assert f"Delete {home / 'damaged-stream-apollo'} " in condition.advice
-    shutil.rmtree(home / "damaged-stream-apollo")
-    opened(home).sync()
-    assert (Device.inspect(home).conditions, shown(plane).lost_events) == ([], None)
-
-
-def test_a_device_reports_even_if_its_instance_can_be_neither_read_nor_removed(
-    plane: Plane, home: Path, opened: Opened
-):
-    (home / "instance").unlink(missing_ok=True)
-    (home / "instance").mkdir()
-    opened(home).sync()
-    assert shown(plane).reported_at_ms
-
-
-def test_a_key_that_changed_in_the_future_hides_no_clone(plane: Plane, home: Path, opened: Opened):
-    plane.query("UPDATE keys SET changed_at = now() + interval '1 year' WHERE tenant = %s")
-    copy, original = opened(shutil.copytree(home, home.with_name("copy"))), opened(home)
-    for device in (original, copy, original):
-        device.sync()
-    assert shown(plane).status == "cloned"
-
-
 def test_requests_are_written_later_even_without_reports(
     plane: Plane, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -675,16 +314,6 @@ def test_events_do_not_await_a_sync_while_one_hangs(plane: Plane, device: Device
     assert is_stalled(plane)
 
 
-def test_receive_reports_a_fault_and_its_end(plane: Plane, home: Path, opened: Opened):
-    [file] = (home / "keys").iterdir()
-    intact = file.read_bytes()
-    for content, status in ((b"damaged", "blocked"), (intact, "online")):
-        file.write_bytes(content)
-        with suppress(HomeUnusable):
-            opened(home).receive(print)
-        until(lambda status=status: shown(plane).status == status)
-
-
 def test_a_slow_report_after_receive_affects_neither_commands_nor_upkeep_nor_status(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
@@ -729,12 +358,6 @@ def test_the_report_after_receive_follows_the_signing_keys(device: Device, monke
     monkeypatch.setattr(device._workers._trusted, "follow", follow := Mock())
     device.receive(print)
     until(lambda: follow.called)
-
-
-def test_a_failed_disk_is_neither_a_bad_key_nor_read_only(device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
-    assert report._name_fault(device._home, KeyUnusable("cannot be read")) == "home_unusable"
-    assert database_error(device._home.database, sqlite3.SQLITE_CANTOPEN).advice == "Check this disk: see `dmesg`."
 
 
 def test_reports_are_bounded_and_signed(plane: Plane, device: Device):
@@ -860,27 +483,3 @@ def test_a_device_reports_only_its_backlog_to_a_project_that_it_has_left(plane: 
         assert not opened(home)._workers.down.post(REPORT_PATH, document).reason
         assert plane.query(select)[1:] == [expected]
         assert plane.query("SELECT count(client_version) FROM presence WHERE tenant = %s") == [(0,)]
-
-
-def test_a_loss_of_unknown_size_is_reported(plane: Plane, home: Path, opened: Opened):
-    with Device(home) as device:
-        send(device, 1, 2, 3)
-    (home / "device.db-copy").write_bytes(b"damaged")
-    with (home / "device.db").open("r+b") as file:
-        file.write(bytes(100))
-    opened(home).sync()
-    assert shown(plane).lost_events == "unknown"
-    [condition] = opened(home).status().conditions
-    assert ("an unknown number" in condition.text, "`events_lost`" in condition.advice) == (True, True)
-
-
-def test_a_container_that_cannot_store_its_instance_is_no_clone(
-    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
-):
-    (device := opened(home)).sync()
-    with monkeypatch.context() as container:
-        container.setattr(system, "read_boot_id", lambda: "another")
-        container.setattr(report, "replace_private", Mock(side_effect=OSError(errno.ENOSPC, "full")))
-        device.sync()
-    device.sync()
-    assert shown(plane).statuses == ["online"]
