@@ -11,13 +11,13 @@ from uuid import uuid4
 
 import pytest
 import structlog
-from own_machine import Machine, Service
+from own_machine import Decide, Machine, Service
 from ran import Cli, Ran
 from running import DEADLINE_S, on, started
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from outgoing import new_tenant
+from outgoing import decision, new_tenant
 from postseal.cli import operations
 from postseal.cli.program import program
 from postseal.database.access import Access
@@ -104,3 +104,16 @@ def device(machine: Machine, operator: Cli, service: Service, tenant: str) -> Ma
     became = machine("init", tenant, "d1", "--url", service.url, "--code", code)
     assert became.text.startswith(f"d1 of {tenant}, at {service.url}")
     return machine
+
+
+@pytest.fixture
+def decide(operator: Cli, tenant: str) -> Decide:
+    """Sends a decision to d1, and returns its data."""
+    assert operator("key", "create", tenant).code == 0
+
+    def send(**changes: Any) -> dict[str, Any]:
+        data = decision(**changes)
+        assert operator("delivery", "enqueue", tenant, "apollo", "d1", "--data", json.dumps(data)).code == 0
+        return data
+
+    return send

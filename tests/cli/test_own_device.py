@@ -24,7 +24,6 @@ from ran import Cli
 from running import DEADLINE_S, POSTSEAL, started
 
 from fleet import as_owner
-from outgoing import decision
 from postseal.cli import ON_DEVICE, exec_handler, own_device
 from postseal.database.access import Access
 from postseal.device import Event, Status, Unreachable, client
@@ -36,19 +35,6 @@ from postseal.errors import RETRIES, OutboxFull
 from until import until
 
 pytestmark = pytest.mark.system
-
-
-@pytest.fixture
-def decide(operator: Cli, tenant: str) -> Decide:
-    """Sends a decision to d1, and returns its data."""
-    assert operator("key", "create", tenant).code == 0
-
-    def send(**changes: Any) -> dict[str, Any]:
-        data = decision(**changes)
-        assert operator("delivery", "enqueue", tenant, "apollo", "d1", "--data", json.dumps(data)).code == 0
-        return data
-
-    return send
 
 
 def test_device_syncs_events_and_receives_each_delivery_once(device: Machine, decide: Decide):

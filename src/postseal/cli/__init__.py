@@ -15,6 +15,7 @@ from importlib import import_module
 from itertools import takewhile
 from typing import Any, TextIO
 
+from postseal.cli import stdio
 from postseal.sensitive import SENSITIVE
 
 ON_DEVICE = {
@@ -77,12 +78,20 @@ class SecretFilter:
 
 def main() -> None:
     """Run `postseal`, importing only the requested command."""
-    sys.stderr = sys.stderr and SecretFilter(sys.stderr)  # pythonw has no stderr.
     _reset_inherited_state()
+    sys.stderr = sys.stderr and SecretFilter(sys.stderr)  # pythonw has no stderr.
     sys.unraisablehook = _repeat_lost_signal
     if (user := os.environ.pop("POSTSEAL_USER", None)) is not None:
         _switch_user(user)
-    words = sys.argv[1:]
+    try:
+        _dispatch(sys.argv[1:])
+    except SystemExit as error:
+        if error.code:
+            stdio.discard_stdout()
+        raise
+
+
+def _dispatch(words: list[str]) -> None:
     match words:
         case ["--version"]:
             print(import_module("importlib.metadata").version("postseal"))  # noqa: T201 - the text is ours
@@ -107,10 +116,8 @@ def _reset_inherited_state() -> None:
     if sys.platform != "win32":
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # While it is ignored, every child seems to exit with 0.
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
-        # Fill closed standard streams. A file or socket would otherwise take their place and get stray output.
-        for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__):
-            if stream is None:
-                os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # noqa: FBT003 - it has no keywords
+        os.umask(os.umask(0o077) & 0o077)  # With a umask such as 177, we could not use the folders that we create.
+        stdio.normalise()
 
 
 def _repeat_lost_signal(lost: "sys.UnraisableHookArgs") -> None:
@@ -172,18 +179,7 @@ def _program(words: list[str]) -> None:
         if named in ([], ["device"]):
             import_module("postseal.cli.own_device").run(["--help"])
         sys.exit(f"postseal: {' '.join(named)} needs the server extra: run `pip install '.[server]'` in the repository")
-    try:
-        run()
-    except SystemExit as error:
-        if error.code:
-            discard_stdout()
-        raise
-
-
-def discard_stdout() -> None:
-    """Keep the flush at exit from failing or blocking again."""
-    with suppress(OSError, AttributeError):  # The stream has no descriptor, or is None.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    run()
 
 
 @contextmanager

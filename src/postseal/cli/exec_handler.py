@@ -55,7 +55,7 @@ def create(line: str, home: Home, timeout_s: int | None = None) -> Handler:
             # The program's own `postseal device send` must not use the default home, which may be another tenant's.
             env = os.environ | home.export_owner() | {HOME_VARIABLE: str(home.root), "RESULT_FILE": str(file)}
             lock_file = home.program_lock(command.project)
-            exit_code = _run_program(program, json.dumps(record(command)), env, lock_file, timeout_s)
+            exit_code = _run_program(program, json.dumps(record(command)) + "\n", env, lock_file, timeout_s)
             try:
                 with file.open(encoding="utf-8-sig", errors="replace") as result:
                     answer = result.read(MAX_RESULT_CHARACTERS).strip()

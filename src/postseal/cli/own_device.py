@@ -12,6 +12,7 @@ import select
 import shlex
 import signal
 import sys
+import threading
 import time
 from argparse import Action, ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections import Counter
@@ -23,8 +24,9 @@ from importlib import import_module
 from typing import Any, NoReturn, TypeVar, cast
 
 from postseal import tracing
-from postseal.cli import ON_DEVICE, REPEATED_OPTION, discard_stdout, exec_handler
+from postseal.cli import ON_DEVICE, REPEATED_OPTION, exec_handler
 from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
+from postseal.cli.stdio import discard_stdout
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
@@ -82,9 +84,10 @@ def _configure_log(args: Namespace) -> None:
 
 def run(words: Sequence[str]) -> None:
     """Run the command that follows `postseal device`."""
-    for stream, encoding in ((sys.stdin, "utf-8-sig"), (sys.stdout, "utf-8")):
-        if isinstance(stream, io.TextIOWrapper) and sys.platform == "win32":
-            stream.reconfigure(encoding=encoding)  # A pipe would use the system's code page.
+    if isinstance(sys.stdin, io.TextIOWrapper):
+        sys.stdin.reconfigure(encoding="utf-8-sig")  # JSON does not depend on the locale.
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.platform == "win32":
+        sys.stdout.reconfigure(encoding="utf-8")  # A pipe would use the system's code page.
     args = parser().parse_args(words)
     _configure_log(args)
     try:
@@ -102,7 +105,6 @@ def run(words: Sequence[str]) -> None:
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     except BrokenPipeError:
-        discard_stdout()
         sys.exit(1)
 
 
@@ -201,7 +203,8 @@ def parser() -> ArgumentParser:
     from_stdin = "With -, read one object per line from stdin. Nothing is stored until stdin ends, then all or none."
     option("data", metavar="JSON", help=f"The event's data as an object. {from_stdin}")
     option("--project", help="Required if the device has several projects.")
-    option("--idempotency-key", metavar="KEY", help="Repeating a key does not create a second event.")
+    later_keys = "With -, the events after the first get KEY:item-2, KEY:item-3 and so on."
+    option("--idempotency-key", metavar="KEY", help=f"Makes the command safe to repeat. {later_keys}")
 
     option = add("sync", _sync)
     option("--follow", action="store_true", help="Keep sending until interrupted.")
@@ -348,8 +351,13 @@ def _send(args: Namespace) -> None:
             documents = [_parse_event(line, f" (line {n})") for n, line in enumerate(sys.stdin, 1) if line.strip()]
         except UnicodeDecodeError:
             raise EventInvalid("the events on stdin must be UTF-8") from None
+    key = args.idempotency_key
+    events = [
+        Event(args.kind, data, f"{key}:item-{n}" if key and n > 1 else key, args.project)
+        for n, data in enumerate(documents, 1)
+    ]
     with Device(args.home) as device:
-        queued = device.send_all([Event(args.kind, data, args.idempotency_key, args.project) for data in documents])
+        queued = device.send_all(events)
     for sent in queued:
         _print_sent(args, sent)
 
@@ -467,11 +475,14 @@ def _receive(args: Namespace) -> None:
         args.usage_error("--timeout needs --exec")
     if not (args.exec or sys.stdout):  # The commands would succeed unseen.
         raise DeviceError("stdout is closed, so commands cannot be printed", "Open it, or use --exec.")
-    home = Home(args.home)
-    handler = exec_handler.create(args.exec, home, args.timeout) if args.exec else partial(_print_received, args)
+    home, reader_left = Home(args.home), threading.Event()
+    print_command = partial(_print_received, args, reader_left)
+    handler = exec_handler.create(args.exec, home, args.timeout) if args.exec else print_command
     with _open_or_report(home, partial(_Receiver, args)) as device:
         if args.follow:
             _stay_connected(device, handler)
+            if reader_left.is_set():
+                fail("the reader of stdout has ended. Start the pipeline again to receive further commands.")
             return
         for number in _list_stop_signals():
             signal.signal(number, device.on_terminated)
@@ -511,13 +522,14 @@ def _report_pending_results(device: Device, home: Home) -> bool:
     return is_stuck
 
 
-def _print_received(args: Namespace, event: Command) -> None:
+def _print_received(args: Namespace, reader_left: threading.Event, event: Command) -> None:
     data = json.dumps(event.data, separators=(",", ":"))
     try:
         _print(args, record(event), f"{event.project}  {event.sequence}  {event.kind}  {data}")
     except OSError as error:
         if error.errno in (errno.EPIPE, errno.EINVAL):  # Windows reports a closed pipe as EINVAL.
-            signal.raise_signal(signal.SIGINT)  # The reader is gone, so stop claiming commands.
+            reader_left.set()
+            signal.raise_signal(signal.SIGINT)  # Stop claiming commands.
         raise
 
 

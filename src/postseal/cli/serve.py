@@ -17,7 +17,6 @@ import uvloop
 from typer import BadParameter, Option, Typer, progressbar
 
 from postseal import logs, tracing
-from postseal.cli import discard_stdout
 from postseal.cli.command import Session, command
 from postseal.cli.output import (
     OUTCOME_UNKNOWN,
@@ -33,6 +32,7 @@ from postseal.cli.output import (
     say,
 )
 from postseal.cli.program import parse_text
+from postseal.cli.stdio import discard_stdout
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS, home_of
 from postseal.database.pool import Database, Part

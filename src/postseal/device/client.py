@@ -157,7 +157,10 @@ class Device:
 
     @hides_locals
     def send_all(self, events: Iterable[Event]) -> list[Sent]:
-        """Store several events atomically. This is much faster than calling `send` for each, and has its errors."""
+        """Store several events atomically. This is much faster than calling `send` for each, and has its errors.
+
+        Other writers wait meanwhile, and fail after 30 s. Keep a batch below about 10,000 events.
+        """
         conditions, events = self._home.conditions, list(events)
         if not all(isinstance(cast("object", event), Event) for event in events):
             raise EventInvalid("send_all takes Event objects, such as Event(kind, data)")

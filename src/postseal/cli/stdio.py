@@ -1,0 +1,62 @@
+"""Standard streams that behave the same however the parent process has set them up."""
+
+import io
+import os
+import select
+import sys
+from contextlib import suppress
+from typing import Any
+
+
+class _WaitingFile(io.RawIOBase):
+    """Waits even if the descriptor is non-blocking. Python would take a pause for the end of input, and drop output.
+
+    Clearing O_NONBLOCK would not do: a parent such as Node.js shares that flag, and can set it at any time.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def isatty(self) -> bool:
+        return os.isatty(self._descriptor)
+
+    def readable(self) -> bool:
+        return True
+
+    def writable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while True:
+            with suppress(BlockingIOError):
+                return os.readv(self._descriptor, [buffer])
+            select.select([self], [], [])
+
+    def write(self, data: Any) -> int:
+        while True:
+            with suppress(BlockingIOError):
+                return os.write(self._descriptor, data)
+            select.select([], [self], [])
+
+
+def normalise() -> None:
+    """Fill closed descriptors, and make stdin and stdout blocking. POSIX only."""
+    for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__):
+        if stream is None:  # A file or socket would otherwise take its place and get stray output.
+            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # noqa: FBT003 - it has no keywords
+    if sys.stdin and sys.stdin is sys.__stdin__:
+        sys.stdin = io.TextIOWrapper(io.BufferedReader(_WaitingFile(0)), sys.stdin.encoding, sys.stdin.errors, "\n")
+    if sys.stdout and sys.stdout is sys.__stdout__:
+        buffer = io.BufferedWriter(_WaitingFile(1))
+        sys.stdout = io.TextIOWrapper(buffer, sys.stdout.encoding, sys.stdout.errors)
+    if sys.stderr is None:  # `print` would use stdout instead.
+        sys.stderr = os.fdopen(2, "w", errors="backslashreplace", closefd=False)
+
+
+def discard_stdout() -> None:
+    """Keep the flush at exit from failing or blocking again."""
+    with suppress(OSError, AttributeError):  # The stream has no descriptor, or is None.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
