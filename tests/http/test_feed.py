@@ -353,3 +353,9 @@ def test_invalid_requests_are_refused(project: Project, monkeypatch: pytest.Monk
     assert project.get("events?after=1").reason == project.call(**{"from": 1}).reason == "position_lost"
     monkeypatch.setattr(subscriptions, "MAX_SUBSCRIPTIONS", 1)
     assert [project.call(name=name).status for name in ("one", "two", "one")] == [201, 409, 200]
+
+
+@pytest.mark.parametrize(("weight", "is_accepted"), [("0", False), ("0.000", False), ("0.05", True), ("1", True)])
+def test_the_weight_zero_declines_cloudevents(project: Project, weight: str, is_accepted: bool):
+    answer = project.get("events", accept=f"{CLOUDEVENTS}; q={weight}, application/json;q=0.01")
+    assert answer.headers["content-type"] == (CLOUDEVENTS if is_accepted else "application/json")

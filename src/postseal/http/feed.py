@@ -1,6 +1,7 @@
 """Endpoints for consumers of a project's feed and its subscriptions."""
 
 import asyncio
+import re
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -54,6 +55,8 @@ PartitionName = Annotated[
 ]
 Check = Annotated[str, Meta(pattern=r"^[0-9a-f]*\Z", max_length=32), doc("The check that came with the position.")]
 Reader = Annotated[Uuid | None, doc("The token of the claim. Required once the partition has been claimed.")]
+# The weight q=0 means "not acceptable" (RFC 9110, 12.4.2).
+_ACCEPTS_CLOUDEVENTS = re.compile(re.escape(CLOUDEVENTS) + r"(?!\s*;\s*q=0(?!\.0*[1-9]))", re.IGNORECASE)
 
 
 class PageQuery(Struct, frozen=True):
@@ -266,7 +269,7 @@ class FeedEndpoints:
 
     async def _respond(self, request: ApiRequest[Any, Nothing], selection: Selection, page: FeedPage) -> Response:
         self._service.metrics.feed_items.inc(len(page.items))
-        if CLOUDEVENTS not in request.headers.get("accept", "").lower():
+        if not _ACCEPTS_CLOUDEVENTS.search(request.headers.get("accept", "")):
             is_idle = not page.items and page.next == page.head
             if is_idle and (warning := await self._describe_unknown_name(request, selection)):
                 page.warning = warning
