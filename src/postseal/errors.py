@@ -164,7 +164,7 @@ class Unavailable(PostsealError):
 
     `for_log` replaces the message in the log, where advice for the caller does not help.
     `is_fenced` says that the tenant is not active in the cell that responded.
-    `is_excess` is for the service's metrics. It says that callers exceeded a limit, as they can on a healthy service.
+    `is_excess` says that callers exceeded a limit, as they can on a healthy service.
     """
 
     def __init__(

@@ -15,6 +15,7 @@ from fleet import issue
 from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable
 from postseal.consumer import feed as feed_module
 from postseal.device import Device
+from postseal.device.http import Backoff
 from until import until_async
 
 TIMEOUT = answer("504 Gateway Timeout", b"<html>")
@@ -212,3 +213,48 @@ def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(
 def test_both_command_clients_have_the_same_methods():
     blocking, asynchronous = ({name for name in vars(each) if name[0] != "_"} for each in (Commands, AsyncCommands))
     assert blocking == asynchronous
+
+
+@pytest.mark.parametrize("status", [429, 503])
+def test_a_gateways_rate_limit_neither_shrinks_pages_nor_starves_acknowledgements(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int
+):
+    """Regression: pages shrank to one event, and the cursor was never saved."""
+    monkeypatch.setattr(Backoff, "pause_s", lambda *_: 0.001)
+    monkeypatch.setattr("postseal.consumer.transport.QUICK_LOSS_S", 60.0)
+    monkeypatch.setattr(feed_module, "ACK_INTERVAL_S", 0)
+    send(device, 1, 2)
+    device.sync()
+    requests: list[bytes] = []
+
+    def admit_every_fifth(request: bytes) -> bytes | None:
+        requests.append(request)
+        return answer(f"{status} X", b"<html>") if len(requests) % 5 else None
+
+    secret = credential(plane, "consumer")
+    with proxy(plane, admit_every_fifth) as url, Feed(url, secret, project=PROJECT, subscription="billing") as feed:
+        feed.ack(next(feed))
+        next(feed)
+        assert plane.query("SELECT position FROM subscription_cursors WHERE tenant = %s") == [(1,)]
+    assert set(re.findall(rb"limit=(\d+)", b"".join(requests))) == {b"1000"}
+
+
+@pytest.mark.usefixtures("device")
+def test_a_blocked_page_of_one_event_names_its_position(plane: Plane, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(feed_module, "PAGE_ITEMS", 1)
+    with (
+        proxy(plane, lambda _request: answer("403 X", b"<html>")) as url,
+        Feed(url, credential(plane, "consumer"), project=PROJECT, after=7, retry_for_s=0) as feed,
+        pytest.raises(Unavailable, match="may block the next item after 7"),
+    ):
+        next(feed)
+
+
+@pytest.mark.usefixtures("device")
+def test_a_removed_idempotency_key_is_blamed_on_the_proxy(plane: Plane):
+    with (
+        proxy(plane, lambda request: forward(plane.url, request.replace(b"Idempotency-Key", b"Removed"))) as url,
+        Commands(url, credential(plane, "sender"), PROJECT) as commands,
+        pytest.raises(Refused, match="a proxy that removes it"),
+    ):
+        commands.send("sensor", "heartbeat", beat(1))

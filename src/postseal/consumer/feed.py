@@ -31,6 +31,7 @@ PAGE_ITEMS: Final = 1_000
 LONG_POLL_S: Final = 30
 ACK_INTERVAL_S: Final = 1
 ACK_RETRY_S: Final = 5.0
+THROTTLED_ACK_S: Final = 8.0  # How long an acknowledgement waits for a gateway's rate limit.
 BUSY_INTERVAL_S: Final = 0.02  # Between reads at the head, which keeps a reader within its rate limit.
 IDLE_INTERVAL_S: Final = 1.0  # Between empty reads. An overloaded service ends long polls immediately.
 CLOSE_RETRY_S: Final = 2.0
@@ -284,10 +285,20 @@ class _Reader:
                 log.warning("postseal: the cursor is not saved yet, and reading continues: %s", error)
 
     def _save_cursor(self, transport: Transport, *, retries: bool = True) -> None:
-        cursor = self._handled
+        """Wait for a gateway's rate limit even without `retries`. Otherwise the reads would take every permit."""
+        cursor, started_s = self._handled, time.monotonic()
         ack = {"position": cursor.position, "check": cursor.check, "partition": self._partition, "reader": self._reader}
-        transport.call("POST", f"{self._subscription_path}/ack", Struct, document=ack, retries=retries)
-        self._saved_position, self._next_ack_s = cursor.position, time.monotonic() + ACK_INTERVAL_S
+        pause_s = ACK_INTERVAL_S
+        while True:
+            try:
+                transport.call("POST", f"{self._subscription_path}/ack", Struct, document=ack, retries=retries)
+                break
+            except Unavailable as error:
+                if not error.is_excess or time.monotonic() >= started_s + THROTTLED_ACK_S:
+                    raise
+            transport.closed.wait(ACK_INTERVAL_S)
+            pause_s += ACK_RETRY_S  # Each wait postpones the next save, so that most of the time remains for events.
+        self._saved_position, self._next_ack_s = cursor.position, time.monotonic() + pause_s
 
     def _close(self) -> None:
         self._transport.close()

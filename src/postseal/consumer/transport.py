@@ -21,7 +21,7 @@ from postseal.device.connection import TlsCache
 from postseal.device.failover import MAX_ADDRESSES, LastResponse
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.logs import get_logger
-from postseal.device.responses import Response
+from postseal.device.responses import ForeignResponse, Response, Throttled
 from postseal.errors import (
     INVALID_JSON,
     RETRIES,
@@ -40,6 +40,7 @@ T = TypeVar("T")
 MIN_SCALE: Final = 0.001
 QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run into a timeout.
 QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses shrink the page and the long poll.
+THROTTLED_REPEATS: Final = 30  # Replaces QUICK_REPEATS under a rate limit, where small pages only need more requests.
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
 BODY_DAMAGED: Final = "request damaged in transit"  # Replaces `request_invalid`, because a retry can succeed.
 BODY_FAULTS: Final = (BODY_DAMAGED, Reason.REQUEST_TIMEOUT)
@@ -205,13 +206,13 @@ class Transport:
                     break
                 level = logging.WARNING
                 if scaled and isinstance(error, RequestLost):
-                    level = self._on_lost(time.monotonic() - started_s, poll_s)
-                advice = error.advice.replace(RETRIES, "If this persists,") or "If this persists, check the service."
+                    level = self._on_lost(error, time.monotonic() - started_s, poll_s)
+                advice = _advise(error, {**(query or {}), **scaled})
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
-                    advice = _advise_after_last_attempt(method, advice, doubt)
-                    raise Unavailable(f"{error.problem}. {advice}", is_fenced=is_fenced) from None
+                    message = f"{error.problem}. {_advise_after_last_attempt(method, advice, doubt)}"
+                    raise Unavailable(message, is_fenced=is_fenced, is_excess=isinstance(error, Throttled)) from None
                 log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
             finally:
@@ -219,10 +220,11 @@ class Transport:
                     self._client.close()  # `close` leaves the socket open while a request is using it.
         raise Unavailable(f"The client is closed. Create a new one. {doubt}".rstrip())
 
-    def _on_lost(self, elapsed_s: float, poll_s: float) -> int:
+    def _on_lost(self, error: RequestLost, elapsed_s: float, poll_s: float) -> int:
         """Shrink the following requests if necessary, and return the log level of the loss."""
         self._losses += 1
-        if elapsed_s >= QUICK_LOSS_S or self._losses > QUICK_REPEATS:  # A flaky gateway loses requests of any size.
+        repeats = THROTTLED_REPEATS if isinstance(error, Throttled) else QUICK_REPEATS
+        if elapsed_s >= QUICK_LOSS_S or self._losses > repeats:  # A flaky gateway loses requests of any size.
             self._scale = max(self._scale / 2, MIN_SCALE)
         # A long poll keeps growing back into a proxy's timeout. That is no fault while a shorter poll can avoid it.
         return logging.INFO if elapsed_s >= QUICK_LOSS_S and poll_s > 1 else logging.WARNING
@@ -237,6 +239,14 @@ def require_names(**names: str | None) -> None:
             )
 
 
+def _advise(error: Unreachable, query: Mapping[str, object]) -> str:
+    advice = error.advice.replace(RETRIES, "If this persists,") or "If this persists, check the service."
+    is_forbidden = isinstance(error, ForeignResponse) and error.status == HTTPStatus.FORBIDDEN
+    if is_forbidden and query.get("limit") == 1 and (after := query.get("after")) is not None:
+        advice += f" A firewall that inspects responses may block the next item after {after}."
+    return advice
+
+
 def _advise_after_last_attempt(method: str, advice: str, doubt: str) -> str:
     if doubt:
         return f"{advice} {doubt}"
@@ -247,6 +257,8 @@ def _advise_after_last_attempt(method: str, advice: str, doubt: str) -> str:
 def _refusal(reason: str, detail: str, doubt: str) -> Refused:
     if reason == Reason.UNAUTHENTICATED:
         detail += ". If the credential is valid, look for a proxy that removes that header"
+    elif reason == Reason.IDEMPOTENCY_KEY_MISSING:
+        detail += ". This client has sent it, so look for a proxy that removes it"
     elif reason == Reason.UNSUPPORTED_MEDIA_TYPE:
         detail += " Look for a proxy that changes Content-Type or Content-Encoding."
     if doubt:
