@@ -225,3 +225,22 @@ def test_a_long_poll_does_not_keep_the_only_connection(plane: Plane, device: Dev
         assert is_polling.wait(60)
         send(device, 1)
         until(lambda: plane.numbers("sensor") == [1])
+
+
+@pytest.mark.parametrize(("status", "is_expired"), [(200, True), (302, True), (403, True), (302, False)])
+def test_a_login_page_in_place_of_the_401_causes_a_recovery_only_after_the_expiry(
+    plane: Plane, device: Device, status: int, is_expired: bool
+):
+    def replace_401(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return answer(f"{status} X", b"<html>") if response[9:12] == b"401" else response
+
+    plane.query(EXPIRE)
+    use_unknown_credential(device)
+    if is_expired:
+        device._store.write("UPDATE device SET credential_expires_ms = 1")
+    send(device, 1)
+    with listening(between(plane.url, replace_401)) as port, suppress(Unreachable):
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.sync(retry_for_s=0)
+    assert plane.numbers("sensor") == ([1] if is_expired else [])

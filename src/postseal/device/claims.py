@@ -50,7 +50,9 @@ MAX_WAIT_S: Final = 30
 STOP_WAIT_S: Final = 1.0  # How long a receiver that stops waits for `end_long_poll`.
 SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
 DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
-DELAY_ADVICE: Final = "If this persists, raise the gateway's limits for requests and connections per address."
+DELAY_ADVICE: Final = (
+    "If this persists, raise the gateway's limits for requests and connections per address, and its read timeout."
+)
 
 
 class Delivery(Attempt, frozen=True):

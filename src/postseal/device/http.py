@@ -241,8 +241,8 @@ class Session:
     def recover_credential(self, http: "HttpClient") -> None:
         """Ask for a new credential after all known ones were refused."""
 
-    def check_credential(self, http: "HttpClient", doubted: str) -> None:
-        """Look for a credential that works, after a 401 that may be a gateway's own."""
+    def check_credential(self, http: "HttpClient", doubted: str, status: int) -> None:
+        """Look for a credential that works, after a gateway's response that may hide the service's 401."""
 
 
 class HttpClient:
@@ -326,9 +326,9 @@ class HttpClient:
                 headers["Authorization"] = f"Bearer {credential}"
             try:
                 response = self._transmit(method, url, path, body, headers, wait_s)
-            except HiddenRefusal as error:
-                if error.status == HTTPStatus.UNAUTHORIZED and credential and attempt == 0:
-                    self.session.check_credential(self, credential)
+            except ForeignResponse as error:
+                if error.status <= HTTPStatus.NOT_FOUND and credential and attempt == 0:
+                    self.session.check_credential(self, credential, error.status)
                     if self.session.endpoint()[1] != credential:
                         continue
                 raise

@@ -512,11 +512,12 @@ class StoredSession(Session):
         except (OutboxFull, HomeUnusable):
             self._refused = refused
 
-    def check_credential(self, http: HttpClient, doubted: str) -> None:
+    def check_credential(self, http: HttpClient, doubted: str, status: int) -> None:
         """Try a recovery, which the service grants only after an expiry or a restore.
 
+        A status other than 401, such as a redirect to a login page, counts only if the credential seems expired.
         The previous credential is not tried: its success would not show that the service refuses the current one.
-        This happens at most once in RENEWAL_RETRY_S. A failure is not raised, because the 401 has the better advice.
+        This happens at most once in RENEWAL_RETRY_S. A failure is not raised: the caller's error has better advice.
         """
         url, current = self.endpoint()
 
@@ -525,12 +526,14 @@ class StoredSession(Session):
                 return http.probe(url, RECOVERY_PATH, None) is not None
             return True
 
-        if time.monotonic() < self._check_at_s or current != doubted:
+        is_401 = status == HTTPStatus.UNAUTHORIZED
+        may_be_refusal = is_401 or time.time() * 1_000 >= self._read_own().credential_expires_ms
+        if time.monotonic() < self._check_at_s or current != doubted or not may_be_refusal:
             return
         self._check_at_s = time.monotonic() + RENEWAL_RETRY_S
         with suppress(Unreachable, NotEnrolled):
             # A gateway may refuse every request, or may have stopped doing so a moment ago.
-            if is_recovery_reachable() and http.probe(url, "/v1/device/kinds", doubted) is None:
+            if not is_401 or (is_recovery_reachable() and http.probe(url, "/v1/device/kinds", doubted) is None):
                 self.recover_credential(http)
 
     def recover_credential(self, http: HttpClient) -> None:
