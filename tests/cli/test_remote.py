@@ -161,6 +161,9 @@ def test_naming_another_tenant_changes_neither(local: Cli, remote: Cli, tenant: 
     assert local("hold", "place", other, "theirs", "--reason", "x").code == 0
     assert "for another tenant" in remote("hold", "place", other, "case", "--reason", "x").why
     assert "for another tenant" in remote("hold", "list", other).why
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("postseal.cli.operations.TENANT_HEADER", "Removed-By-A-Proxy")
+        assert "for another tenant" in remote("hold", "place", other, "case", "--reason", "x").why
     assert remote("hold", "list", "--json").document == {"items": []}
     assert [item["hold"] for item in local("hold", "list", other, "--json").document["items"]] == ["theirs"]
 

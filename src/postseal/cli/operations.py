@@ -38,6 +38,7 @@ from postseal.errors import PARTLY_DONE, REPEATED_PAGE, TENANT_FENCED, AdminErro
 from postseal.process import explaining_forced_exit, explaining_interruption, run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
+    TENANT_PARAMETER,
     AnyOperation,
     Document,
     Field,
@@ -518,6 +519,7 @@ class RemoteService:
             fail(f"{owner}'s credential is required: set POSTSEAL_CREDENTIAL or use --credential-file")
         if tenant is not None and not _is_token(tenant):
             fail(f"there is no tenant {tenant!r}")
+        self._query = {TENANT_PARAMETER: tenant}
         self._headers = {} if tenant is None else {TENANT_HEADER: tenant}
         try:
             self._transport = Transport(url, credential, project, retry_for_s=RATE_LIMIT_WAIT_S, allow_http=False)
@@ -552,6 +554,7 @@ class RemoteService:
 
     def send(self, method: str, path: str, result_type: Any, if_fenced: str = USE_NEW_CELL, **arguments: Any) -> Any:
         """Send one request with the arguments of `Transport.call`. Raises AdminError and RemoteUnavailable."""
+        arguments["query"] = arguments.get("query", {}) | self._query
         try:
             return self._transport.call(method, path, result_type, headers=self._headers, retries=False, **arguments)
         except Refused as error:

@@ -34,6 +34,7 @@ from postseal.registry.authentication import (
 )
 from postseal.registry.operation import (
     TENANT_HEADER,
+    TENANT_PARAMETER,
     Id,
     Keyid,
     Operation,
@@ -230,7 +231,7 @@ class Router:
         async def authenticate() -> str:
             current = await self.authenticator.identify(request.peer, request.credential)
             require_role(current, *roles)
-            _require_scope(current, path, headers)
+            _require_scope(current, request, path, headers)
             if signed_path is None:
                 return ""
             signer = await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
@@ -238,7 +239,7 @@ class Router:
             return signer
 
         if body is None:
-            _require_scope(caller, path, headers)
+            _require_scope(caller, request, path, headers)
             # Ignoring a filter or a `dryRun` would widen a change.
             if request.scope["method"] == "POST" and (request.declared_bytes or "transfer-encoding" in headers):
                 await request.require_no_body()
@@ -260,9 +261,11 @@ class Router:
         return ApiRequest(caller, request.peer, action, path, query, headers, decoded, signer, authenticate)
 
 
-def _require_scope(caller: VerifiedIdentity, path: Mapping[str, str], headers: Headers) -> None:
+def _require_scope(caller: VerifiedIdentity, request: Request, path: Mapping[str, str], headers: Headers) -> None:
     """Raise `not_found` if the request names a tenant or a project that is not the caller's."""
-    if TENANT_HEADER in headers and read_headers(headers, OperatorHeaders).tenant != caller.tenant:
+    in_header = [read_headers(headers, OperatorHeaders).tenant] if TENANT_HEADER in headers else []
+    in_query = QueryParams(text).getlist(TENANT_PARAMETER) if (text := request.scope["query_string"]) else []
+    if any(tenant != caller.tenant for tenant in (*in_header, *in_query)):
         raise Refused(Reason.NOT_FOUND, "the credential is for another tenant")
     if "project" in path and path["project"] not in caller.projects:
         raise out_of_scope()
@@ -360,7 +363,7 @@ def _parse_query(text: bytes, schema: type[Q], *, is_strict: bool) -> Q:
         raise Refused(Reason.REQUEST_INVALID, f"the query has more than {MAX_PARAMETERS} parameters: send fewer")
     parameters = QueryParams(text)
     # Ignoring a misspelled or misplaced filter would widen a result or a bulk change.
-    if is_strict and (unknown := parameters.keys() - {*schema.__struct_encode_fields__, "nonce"}):
+    if is_strict and (unknown := parameters.keys() - {*schema.__struct_encode_fields__, "nonce", TENANT_PARAMETER}):
         named = f" {min(unknown)!r}" if QUOTED_PARAMETER.fullmatch(min(unknown)) else ""
         valid = ", ".join(schema.__struct_encode_fields__) or "none"
         raise Refused(Reason.REQUEST_INVALID, f"Unknown query parameter{named}. This request takes: {valid}.")

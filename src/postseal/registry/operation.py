@@ -234,6 +234,7 @@ Row = TypeVar("Row", bound=Struct | str | float)
 In = TypeVar("In", bound=Request)
 Out = TypeVar("Out", bound=Struct | None)
 
+TENANT_PARAMETER: Final = "expectedTenant"  # Repeats TENANT_HEADER in the query, because a proxy may remove either.
 TENANT_HEADER: Final = "Postseal-Tenant"
 """Names the tenant that an HTTP client intends to act on, so that a mixed-up credential changes nothing."""
 
