@@ -5,12 +5,13 @@ import base64
 import json
 import signal
 import socket
+import subprocess
 from pathlib import Path
 from uuid import UUID
 
 import pytest
 from ran import Cli
-from running import DEADLINE_S, started
+from running import DEADLINE_S, POSTSEAL, started
 
 from postseal.delivery.push.http import HttpSender, PushRequest
 from postseal.delivery.push.secrets import Scheme, for_receiver, make_secret
@@ -112,3 +113,17 @@ def test_port_in_use_is_reported_in_one_line(cli: Cli, keys: Path) -> None:
         port = taken.getsockname()[1]
         why = cli("echo", "--port", port, "--keys", keys, "--public-key", for_receiver(PAIR)).why
     assert "in use. Stop the other program, or choose another port with --port" in why
+
+
+@pytest.mark.system
+def test_echo_ends_once_its_reader_is_gone(keys: Path):
+    """Regression: it kept running, and failed every delivery without a message."""
+    command = [POSTSEAL, "echo", "--json", "--keys", keys, "--public-key", for_receiver(PAIR)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            with process.stdout as pipe:
+                url = json.loads(pipe.readline())["url"]
+            assert send(url, 1) == [Code.ANSWER_INVALID]
+            assert process.wait(DEADLINE_S) == 1
+        finally:
+            process.kill()

@@ -575,6 +575,9 @@ def test_feed_and_subscription_commands(
         assert "no event matches" in run("feed", "tail", *project, "--kind", "haertbeat", "--last", 0).err
         assert "no event matches" not in run("feed", "tail", *project, "--kind", "heartbeat").err
         assert "ends at position 4" in run("feed", "tail", *project, "--after", 5).why
+        check = run("feed", "tail", *project, "--json").lines[0]["check"]
+        assert len(run("feed", "tail", *project, "--after", 1, "--check", check, "--json").lines) == 3
+        assert "has another item" in run("feed", "tail", *project, "--after", 1, "--check", "0").why
         assert run("feed", "tail", "other", "apollo").why
 
 

@@ -88,6 +88,9 @@ def main() -> None:
     except SystemExit as error:
         if error.code:
             stdio.discard_stdout()
+        if stdio.is_ctrl_c(error.code):
+            sys.excepthook = lambda *_: None
+            raise KeyboardInterrupt from None  # Python runs its cleanup, and then ends by the signal.
         raise
 
 

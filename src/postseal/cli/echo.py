@@ -38,7 +38,7 @@ def receive(
     as_json: Annotated[bool, Option("--json", help="Print one JSON object per line.")] = False,
 ) -> None:
     """Receive deliveries and check their signatures, until interrupted."""
-    shared = secret.read_text("ascii", "replace") if secret else os.environ.get("ECHO_SECRET")
+    shared = secret.read_text("utf-8-sig", "replace") if secret else os.environ.get("ECHO_SECRET")
     if not shared and not public_key:
         raise BadParameter("Pass --public-key or --secret, or set ECHO_SECRET.")
     try:
@@ -47,9 +47,20 @@ def receive(
     except ValueError as error:
         fail(str(error))
     receiver = Echo(verifier, key_set, audience, load_kinds(kinds) if kinds else NO_KINDS, fail_first)
+    output_errors = list[OSError]()
+
+    def print_or_stop(result: Result) -> None:
+        try:
+            (_print_json if as_json else _print_text)(result)
+        except OSError as error:
+            output_errors.append(error)
+            if len(output_errors) == 1:
+                os.kill(os.getpid(), signal.SIGTERM)
+            raise ConnectionAbortedError from None  # The delivery was not shown, so it gets no response.
+
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # The server's threads inherit the mask.
     try:
-        with listen(receiver, host, port, _print_json if as_json else _print_text) as url:
+        with listen(receiver, host, port, print_or_stop) as url:
             if as_json:
                 print_json({"url": url})
             else:
@@ -57,6 +68,8 @@ def receive(
             signal.sigwait(STOP_SIGNALS)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    if output_errors:
+        raise output_errors[0]
 
 
 def _print_text(result: Result) -> None:

@@ -13,6 +13,7 @@ from typer import BadParameter, Option, Typer
 from postseal.cli.command import ProjectName, Session, TenantName, command
 from postseal.cli.operations import RemoteService, RemoteUnavailable
 from postseal.cli.output import TRY_AGAIN, database_errors, echo, fail, print_json, say, text
+from postseal.cli.program import parse_text
 from postseal.database.pool import Connection, Database, Part
 from postseal.errors import REPEATED_PAGE, AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
@@ -37,9 +38,16 @@ def tail(
     tenant: TenantName,
     project: ProjectName,
     *,
-    device: Annotated[str | None, Option("--device", metavar="DEVICE", help="Only this device.")] = None,
-    kind: Annotated[str | None, Option("--kind", metavar="KIND", help="Only events of this kind.")] = None,
+    device: Annotated[
+        str | None, Option("--device", metavar="DEVICE", parser=parse_text, help="Only this device.")
+    ] = None,
+    kind: Annotated[
+        str | None, Option("--kind", metavar="KIND", parser=parse_text, help="Only events of this kind.")
+    ] = None,
     after: Annotated[int, Option(metavar="POSITION", min=0, max=MAX_INTEGER, help="Start after this position.")] = 0,
+    check: Annotated[
+        str, Option("--check", metavar="CHECK", help="The `check` of the item at --after. It detects a restore.")
+    ] = "",
     last: Annotated[int | None, Option(metavar="N", min=0, help="Start N positions before the end.")] = None,
     follow: Annotated[bool, Option("--follow", help="Keep printing new events until interrupted.")] = False,
     url: Annotated[
@@ -49,10 +57,19 @@ def tail(
         Path | None, Option(metavar="FILE", help="A consumer's credential. Default: POSTSEAL_CREDENTIAL.")
     ] = None,
 ) -> None:
-    """Print a project's events. A line has position, time, device, sequence, kind and data."""
+    """Print a project's events. A line has position, time, device, sequence, kind and data.
+
+    A stop signal can cut the last line. A script should ignore a line that has no line break.
+    """
     feed = FeedKey(tenant, project)
     print_from = partial(
-        _print_feed, after=after, last=last, follow=follow, needs_hint=bool(device or kind), as_json=session.as_json
+        _print_feed,
+        after=after,
+        check=check,
+        last=last,
+        follow=follow,
+        needs_hint=bool(device or kind),
+        as_json=session.as_json,
     )
 
     async def print_locally(database: Database) -> None:
@@ -80,14 +97,16 @@ async def _print_feed(
     read: Callable[[int, str, int], Awaitable[FeedPage]],
     *,
     after: int,
+    check: str,
     last: int | None,
     follow: bool,
     needs_hint: bool,
     as_json: bool,
 ) -> None:
     """Print pages. With `needs_hint`, also say if the filter has matched nothing up to the feed's head."""
-    head = (await read(after, "", 1)).head
-    position, check, is_down = after if last is None else max(after, head - last), "", False
+    head = (await read(after, check, 1)).head
+    position, is_down = after if last is None else max(after, head - last), False
+    check = check if position == after else ""
     while follow or needs_hint or position < head:
         try:
             page = await read(position, check, PAGE_ITEMS)

@@ -509,7 +509,7 @@ class RemoteService:
             fail("http:// would send the credential unencrypted: use https://")
 
         if credential_file:
-            credential = credential_file.read_text("ascii", "replace").strip()
+            credential = credential_file.read_text("utf-8-sig", "replace").strip()
             if not _is_token(credential):
                 fail(f"{credential_file} must contain only the credential")
         else:

@@ -26,7 +26,7 @@ from typing import Any, NoReturn, TypeVar, cast
 from postseal import tracing
 from postseal.cli import ON_DEVICE, REPEATED_OPTION, exec_handler
 from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
-from postseal.cli.stdio import discard_stdout
+from postseal.cli.stdio import discard_stdout, is_ctrl_c
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
@@ -344,7 +344,7 @@ def _parse_event(text: str, place: str) -> Any:
 def _send(args: Namespace) -> None:
     if args.data != "-":
         documents = [_parse_event(args.data, "")]
-    elif sys.stdin is None:
+    elif sys.stdin is None:  # Only on Windows.
         raise EventInvalid("stdin is closed, so no events can be read")
     else:
         try:
@@ -536,6 +536,9 @@ def _print_received(args: Namespace, reader_left: threading.Event, event: Comman
 def _exit_now(number: int, _frame: object) -> NoReturn:
     """Kill the programs and exit without waiting for any thread. The service sends their commands again."""
     exec_handler.kill_all(EXIT_WAIT_S)
+    if is_ctrl_c(128 + number):
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
     os._exit(128 + number)
 
 

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -80,9 +81,13 @@ class _Group(TyperGroup):
 
 
 class _Command(TyperCommand):
-    """Refuses a repeated option that takes one value. The parser would silently keep only the last value."""
+    """Refuses an option with two values or none. The parser would keep the last value, or take the next option."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        options = {name: each for each in self.get_params(ctx) if isinstance(each, TyperOption) for name in each.opts}
+        for word, following in pairwise(args):
+            if word in options and not options[word].is_flag and following.partition("=")[0] in options:
+                ctx.fail(f"{word} needs a value, but another option follows it. Check for an unset shell variable.")
         *_, given = self.make_parser(ctx).parse_args(list(args))
         for each, count in Counter(given).items():
             if count > 1 and isinstance(each, TyperOption) and not (each.multiple or each.is_flag):
@@ -97,11 +102,18 @@ def parse_text(text: str) -> str:
     return text
 
 
+def parse_location(text: str) -> str:
+    """Like `parse_text`, but also refuse `-`. A pipeline would store the command's report in place of its files."""
+    if text == "-":
+        raise BadParameter("Name a folder, not a stream.")
+    return parse_text(text)
+
+
 def parse_folder(text: str) -> Path:
-    """Like `parse_text`. An empty path would mean the working directory."""
+    """Like `parse_location`. An empty path would mean the working directory."""
     if "://" in text:
         raise BadParameter("Name a local folder, not a URL.")
-    return Path(parse_text(text))
+    return Path(parse_location(text))
 
 
 def program(arguments: Sequence[str]) -> Typer:

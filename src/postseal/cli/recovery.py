@@ -30,7 +30,7 @@ from postseal.cli.output import (
     say,
     text,
 )
-from postseal.cli.program import parse_folder
+from postseal.cli.program import parse_folder, parse_location
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, limiting_wait
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, reset_role_settings, restore_grants
@@ -161,7 +161,14 @@ def restore_database(
 def archive_events(
     session: Session,
     *,
-    to: Annotated[str, Option(metavar="LOCATION", help="A folder or s3://BUCKET/PREFIX. Use the same one each time.")],
+    to: Annotated[
+        str,
+        Option(
+            metavar="LOCATION",
+            parser=parse_location,
+            help="A folder or s3://BUCKET/PREFIX. Use the same one each time.",
+        ),
+    ],
     older_than_days: Annotated[int, Option(min=1, max=36_500, metavar="DAYS", help="The minimum age.")],
     tenant: Annotated[str | None, Option(metavar="NAME", help="Only this tenant.")] = None,
 ) -> None:

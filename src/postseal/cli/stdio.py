@@ -1,8 +1,10 @@
 """Standard streams that behave the same however the parent process has set them up."""
 
+import errno
 import io
 import os
 import select
+import signal
 import sys
 from contextlib import suppress
 from typing import Any
@@ -42,12 +44,24 @@ class _WaitingFile(io.RawIOBase):
             select.select([], [self], [])
 
 
+class _ClosedInput(io.RawIOBase):
+    """Fails like an unreadable file. Python sets a closed stdin to None."""
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, _buffer: Any, /) -> int:
+        raise OSError(errno.EBADF, "the stream is closed, so nothing can be read", "stdin")
+
+
 def normalise() -> None:
     """Fill closed descriptors, and make stdin and stdout blocking. POSIX only."""
     for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__):
         if stream is None:  # A file or socket would otherwise take its place and get stray output.
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # noqa: FBT003 - it has no keywords
-    if sys.stdin and sys.stdin is sys.__stdin__:
+    if sys.stdin is None:
+        sys.stdin = io.TextIOWrapper(io.BufferedReader(_ClosedInput()), "utf-8")
+    elif sys.stdin is sys.__stdin__:
         sys.stdin = io.TextIOWrapper(io.BufferedReader(_WaitingFile(0)), sys.stdin.encoding, sys.stdin.errors, "\n")
     if sys.stdout and sys.stdout is sys.__stdout__:
         buffer = io.BufferedWriter(_WaitingFile(1))
@@ -60,3 +74,8 @@ def discard_stdout() -> None:
     """Keep the flush at exit from failing or blocking again."""
     with suppress(OSError, AttributeError):  # The stream has no descriptor, or is None.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def is_ctrl_c(exit_code: object) -> bool:
+    """Whether the process should end by SIGINT, and not with this exit code. Only then does bash stop its script."""
+    return exit_code == 128 + signal.SIGINT and sys.platform != "win32" and any(map(os.isatty, range(3)))

@@ -151,7 +151,9 @@ def parse_schema(raw: bytes) -> Any:
     if len(raw) > MAX_SCHEMA_BYTES:
         raise SchemaError((), f"longer than {MAX_SCHEMA_BYTES} bytes")
     try:
-        schema = json.loads(raw.decode(), object_pairs_hook=unique, parse_float=finite, parse_constant=finite)
+        schema = json.loads(
+            raw.decode("utf-8-sig"), object_pairs_hook=unique, parse_float=finite, parse_constant=finite
+        )
         json.dumps(schema, ensure_ascii=False).encode()  # fails on a lone surrogate
     except (ValueError, RecursionError):
         raise SchemaError((), "not a JSON document in UTF-8, or nested too deep") from None
