@@ -1,15 +1,17 @@
 """Who gets into the console, and what a session can see and change."""
 
 import asyncio
+import json
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from threading import Event
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
@@ -25,7 +27,7 @@ from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, TENANT_SHARES, UNKNOWN_TENANT
 from postseal.errors import Unavailable
 from postseal.limits import Rate, RateLimiter
-from postseal.registry.operation import Request
+from postseal.registry.operation import AnyOperation, Operation, Request
 from postseal.wire.envelope import decode_json
 from turns import record_turns
 from until import WAIT_LIMIT_S, until, waits_for_lock
@@ -177,6 +179,40 @@ def test_concurrent_copies_of_a_form_run_once(site: ConsoleSite, bare: Tenant):
     assert submit(nonce=later).status == 200
     assert "already submitted" in submit(nonce=nonce).text
     assert bare.changes().count("credential.create") == 2
+
+
+def fail_after_begin(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail the next operation that has several transactions, after it has recorded its nonce."""
+    call = Operation.__call__
+
+    async def fail(operation: AnyOperation, *arguments: Any) -> Any:
+        if operation.method == "POST" and not operation.counts_matches:
+            monkeypatch.setattr(Operation, "__call__", call)
+            operation = replace(operation, function=AsyncMock(side_effect=Unavailable("an outage"), __name__="fail"))
+        return await call(operation, *arguments)
+
+    monkeypatch.setattr(Operation, "__call__", fail)
+
+
+def test_a_failed_send_can_be_submitted_again_and_runs_once(
+    site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the repeat was refused as already submitted, although nothing had been sent."""
+    path, count = tenant.base + "operations/deliveries.enqueue", "SELECT count(*) FROM deliveries WHERE tenant = %s"
+    submit = partial(site.sign_in().post, path, destination="orders", data=json.dumps(decision()))
+    [before] = tenant.sql(count)
+    fail_after_begin(monkeypatch)
+    assert [submit(nonce=nonce).status for nonce in "aaab"] == [503, 200, 200, 200]
+    assert tenant.sql(count) == [before + 2]
+
+
+def test_a_partly_done_change_gets_a_new_form(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+    submit = partial(site.sign_in().post, tenant.base + "operations/dead_letters.dismiss_all")
+    [confirmed] = submit().find(r'name="confirmed" value="(\w+)"')
+    fail_after_begin(monkeypatch)
+    failed = submit(confirmed=confirmed, nonce="a")
+    [nonce] = failed.find(r'name="nonce" value="(\w+)"')
+    assert (failed.status, submit(confirmed=confirmed, nonce=nonce).status) == (503, 200)
 
 
 def test_a_form_that_ran_no_operation_can_be_reloaded(site: ConsoleSite, tenant: Tenant):
@@ -363,6 +399,11 @@ def test_query_names_do_not_become_template_arguments(site: ConsoleSite, sample:
 def test_signing_in_needs_https_or_a_loopback_name(site: ConsoleSite, origin: str, status: int):
     headers = {"Host": origin.partition("//")[2], "Origin": origin, "Content-Type": "application/x-www-form-urlencoded"}
     assert request(site.url, "/sign-in", f"secret={site.link()}".encode(), headers).status == status
+
+
+def test_the_console_url_may_have_capitals_and_the_default_port(site: ConsoleSite, tmp_path: Path):
+    with running_console(site.access, tmp_path, console_url="https://Console.Example:443") as proxied:
+        assert Visitor(proxied.url).post("/sign-in", "https://console.example", secret=proxied.link()).status == 303
 
 
 def test_forged_cookies_are_limited_and_lock_no_session_out(site: ConsoleSite, sample: Tenant, tmp_path: Path):

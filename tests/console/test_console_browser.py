@@ -280,7 +280,7 @@ def test_closing_a_dialog_during_an_outage_keeps_the_page(page: Page, tenant: Te
     dialog.get_by_role("button").click()
     expect(dialog.get_by_text("an outage")).to_be_visible()
     page.keyboard.press("Escape")
-    expect(page.locator("#stale")).to_be_visible()
+    expect(page.locator("#stale").get_by_text("an outage")).to_be_visible()
     assert page.url.endswith("destinations/orders")
 
 
@@ -301,6 +301,49 @@ def test_a_late_response_waits_for_the_next_dialog_to_close(page: Page, tenant: 
     assert dialog.is_visible()
     page.keyboard.press("Escape")
     expect(page.locator("#toast")).to_have_text("late")
+
+
+def test_the_second_half_of_a_double_click_confirms_nothing(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations/orders")
+    button = open_form(page, "Disable").get_by_role("button")
+    assert not button.evaluate("""(button) => {
+        button.dispatchEvent(new MouseEvent('click', {detail: 2, bubbles: true, cancelable: true}));
+        return button.disabled;
+    }""")
+    submit(page)
+    assert tenant.changes() == ["destination.disable"]
+
+
+def test_a_form_keeps_its_input_after_the_session_has_ended(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Disable")
+    page.context.clear_cookies()
+    dialog.get_by_role("button").click()
+    expect(dialog.locator("form").get_by_text("Your session has ended")).to_be_visible()
+    page.keyboard.press("Escape")
+    page.wait_for_selector("#secret")
+
+
+def test_a_tab_shows_the_login_of_a_newer_session(page: Page, site: ConsoleSite, tenant: Tenant):
+    """Regression: the tab kept the earlier account's name, but acted as the new account."""
+    page.goto(tenant.base + "events")
+    [cookie], newer = page.context.cookies(), site.sign_in(site.link(read_only=True))
+    page.context.add_cookies([cookie | {"value": newer.cookie.partition("=")[2]}])
+    try:
+        page.locator("#live").click()
+        expect(page.locator(".account")).to_contain_text("Read-only")
+    finally:
+        page.context.add_cookies([cookie])
+
+
+def test_a_page_keeps_its_origin_if_a_proxy_forbids_referrers(page: Page, tenant: Tenant):
+    address = tenant.base + "operations/destinations.disable_destination?destination=orders"
+    html = page.goto(address).text()
+    headers = {"Content-Type": "text/html", "Referrer-Policy": "no-referrer"}
+    page.route(page.url, lambda route: route.fulfill(body=html, headers=headers), times=1)
+    page.reload()
+    follow(page, page.locator("main button[type=submit]"))
+    assert tenant.changes() == ["destination.disable"]
 
 
 def test_a_form_outside_a_dialog_takes_only_one_click(page: Page):

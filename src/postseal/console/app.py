@@ -257,7 +257,7 @@ def _require_own_origin(request: Request, console_url: str | None) -> None:
     """Without TLS, only a loopback host is trusted. Any site can point its own name at this address (DNS rebinding)."""
     headers = Headers(scope=request.scope)
     host, origin = headers.get("host", ""), headers.get("origin", "")
-    if origin in (f"https://{host}", console_url):
+    if origin in (f"https://{host}", console_url and console_url.lower().removesuffix(":443")):  # As browsers write it.
         return
     if origin != f"http://{host}":
         raise Refused(Reason.ROLE_FORBIDDEN, "the form came from another site: behind a proxy, set `console_url`")

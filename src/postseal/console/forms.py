@@ -13,7 +13,7 @@ from msgspec import inspect
 
 from postseal.console.visit import NONE, Page, Visit, names_tenant, operations
 from postseal.delivery.sweep import sweep_now
-from postseal.errors import AdminError, Reason, Refused
+from postseal.errors import PARTLY_DONE, AdminError, Reason, Refused, Unavailable
 from postseal.http.routing import check_raw_data, max_request_bytes
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
@@ -218,11 +218,19 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         if question or not (is_read or is_submitted):
             return Page("form.html", **form, **question)
         nonce = "" if is_read else msgspec.json.encode(visit.form).decode()
+        if nonce and "idempotency_key" in operation.fields:  # Unlike a nonce, a key lets a repeat finish a failed send.
+            key = arguments.get("idempotencyKey") or hashlib.sha256(nonce.encode()).hexdigest()[:32]
+            request, nonce = msgspec.structs.replace(request, idempotency_key=key), ""
         result = _shown_part(operation, await visit.run(operation, request, nonce))
     except Repeated:
         raise  # Show no new form, because one more click would run the change again.
     except Refused as error:
         return Page("form.html", error.reason, **form, error=error.detail)
+    except Unavailable as error:
+        if error.is_fenced or PARTLY_DONE not in error.notes:
+            raise
+        # The operation has used the old nonce, so only a new form can complete the change.
+        return Page("form.html", Reason.UNAVAILABLE, **form, error=error.with_notes(str(error)))
 
     view = render(operation.show, arguments | result) if operation.show else _default_view(operation, result)
     failure = operation.failure(arguments | result) if operation.failure else None

@@ -3,7 +3,8 @@
 const REFRESH_MS = 3000;
 const REFRESH_TIMEOUT_MS = 20000;
 const TOAST_MS = 6000;
-const NO_RESPONSE = "The service did not respond.";
+const NO_RESPONSE = "The service did not respond, or a proxy refused the request.";
+const SIGNED_OUT = "Your session has ended. Copy your input, reload the page to sign in, and check the state.";
 
 const $ = (selector, root = document) => root.querySelector(selector);
 const dialog = $("dialog");
@@ -14,8 +15,12 @@ let isForcePending = false;
 
 async function load(url, options) {
   const response = await fetch(url, options);
+  const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  if (dialog.open) return page; // Leaving would discard the dialog's input or its secret.
+  const [own, current] = [document, page].map((root) => $(".account [name=csrf]", root)?.value);
   if (response.redirected) location.assign(response.url); // The session has ended.
-  return new DOMParser().parseFromString(await response.text(), "text/html");
+  else if (current && current !== own) location.reload(); // Another tab has signed in.
+  return page;
 }
 
 function toast(text) {
@@ -30,6 +35,7 @@ async function loadPanel(url, options) {
 }
 
 function showPanel(panel) {
+  if (panel && $("#secret", panel)) return toast(SIGNED_OUT);
   const message = panel ? $("[data-toast]", panel)?.textContent : `${NO_RESPONSE} Check the state, then retry.`;
   if (message) {
     toast(message);
@@ -58,6 +64,12 @@ async function submitDialog(form) {
     headers: { "Content-Type": "application/x-www-form-urlencoded" }, // The default has a charset, which is refused.
     body: new URLSearchParams(new FormData(form)),
   });
+  if (panel && $("#secret", panel) && form.isConnected) {
+    $("[data-retry] strong", form).textContent = SIGNED_OUT;
+    $("[data-retry] p", form).remove();
+    $("[data-retry]", form).hidden = false;
+    return;
+  }
   if ((!panel || panel.matches("[data-temporary]")) && form.isConnected) {
     // The form keeps its nonce, so the service recognises a repeat.
     $("[data-retry] strong", form).textContent = panel ? $(".notice strong", panel).textContent : NO_RESPONSE;
@@ -89,6 +101,7 @@ async function refresh({ force }) {
   const hasFailed = !page || !$("#stale", page) || $("[data-temporary]", page); // A proxy's error page has no #stale.
   const mustReload = force && !isCurrent && !hasFailed;
   $("#stale").hidden = isCurrent || mustReload;
+  $("#stale p").textContent = (page && $(".panel .notice strong", page)?.textContent) ?? NO_RESPONSE;
   const isHeldBack = !force && isInUse();
   if (liveButton) liveButton.textContent = isHeldBack && !localStorage.paused ? "Waiting" : "Live";
   if (isCurrent && !isHeldBack) regions.forEach((region, index) => region.replaceWith(fresh[index]));
@@ -115,7 +128,9 @@ document.addEventListener("click", (event) => {
   if (!event.target.closest(".menu summary")) closeMenu();
   const target = event.target.closest("a, button");
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
-  if (target.matches("[data-dialog], [data-report]")) {
+  if (event.detail > 1 && dialog.contains(target)) {
+    event.preventDefault(); // The second half of a double click could confirm or close a panel that has just appeared.
+  } else if (target.matches("[data-dialog], [data-report]")) {
     event.preventDefault();
     openDialog(target);
   } else if (target.matches("dialog [data-close]")) {
