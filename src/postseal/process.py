@@ -20,6 +20,8 @@ from typing import Any, TypeVar
 
 import structlog
 
+from postseal.stdio import exit_after_signal
+
 T = TypeVar("T")
 
 FORCED_EXIT_CODE = 128 + signal.SIGTERM
@@ -50,7 +52,7 @@ class _Signals:
             while self.explanations:  # If an explanation blocks, the next signal skips it.
                 self.explanations.pop()()
         finally:
-            os._exit(128 + number)
+            exit_after_signal(number)
 
 
 _signals = _Signals()

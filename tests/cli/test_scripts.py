@@ -44,12 +44,12 @@ def test_a_closed_stdin_is_an_error_of_one_line(command: str):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("ending", ["sys.exit(130)", "own_device._exit_now(2, None)"])
+@pytest.mark.parametrize("ending", ["sys.exit(130)", "own_device._exit_now(2, None)", "process._signals.exit_now(2)"])
 def test_ctrl_c_on_a_terminal_ends_the_process_by_the_signal(ending: str):
     """Regression: after the exit code 130, bash continued its retry loop, which sent the command again."""
     program = f"""
 import sys
-from postseal import cli
+from postseal import cli, process
 from postseal.cli import own_device
 cli._dispatch = lambda _words: {ending}
 cli.main()"""

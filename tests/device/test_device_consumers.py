@@ -223,6 +223,7 @@ def test_a_gateways_rate_limit_neither_shrinks_pages_nor_starves_acknowledgement
     monkeypatch.setattr(Backoff, "pause_s", lambda *_: 0.001)
     monkeypatch.setattr("postseal.consumer.transport.QUICK_LOSS_S", 60.0)
     monkeypatch.setattr(feed_module, "ACK_INTERVAL_S", 0)
+    monkeypatch.setattr(feed_module, "THROTTLED_ACK_S", 60.0)
     send(device, 1, 2)
     device.sync()
     requests: list[bytes] = []
@@ -258,3 +259,26 @@ def test_a_removed_idempotency_key_is_blamed_on_the_proxy(plane: Plane):
         pytest.raises(Refused, match="a proxy that removes it"),
     ):
         commands.send("sensor", "heartbeat", beat(1))
+
+
+@pytest.mark.parametrize(("refused_reads", "wait_s"), [(0, 60.0), (1, 0.0)], ids=["outage", "end of the wait"])
+def test_a_refused_acknowledgement_does_not_hold_back_buffered_events(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, refused_reads: int, wait_s: float
+):
+    monkeypatch.setattr(feed_module, "THROTTLED_ACK_S", wait_s)
+    send(device, 1, 2)
+    device.sync()
+    refusals = {b"/events": refused_reads, b"/ack": 1}
+
+    def refuse(request: bytes) -> bytes | None:
+        for path, count in refusals.items():
+            if count and path in request:
+                refusals[path] -= 1
+                return answer("503 X", b"<html>")
+        return None
+
+    secret = credential(plane, "consumer")
+    with proxy(plane, refuse) as url, Feed(url, secret, project=PROJECT, subscription="billing") as feed:
+        feed.ack(next(feed))
+        assert (next(feed).sequence, refusals[b"/ack"]) == (2, 0)
+        assert plane.query("SELECT position FROM subscription_cursors WHERE tenant = %s") == [(0,)]

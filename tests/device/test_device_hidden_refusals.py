@@ -244,3 +244,14 @@ def test_a_login_page_in_place_of_the_401_causes_a_recovery_only_after_the_expir
         set_url(device, f"http://127.0.0.1:{port}")
         device.sync(retry_for_s=0)
     assert plane.numbers("sensor") == ([1] if is_expired else [])
+
+
+def test_a_passing_login_portal_does_not_delay_the_recovery(plane: Plane, device: Device):
+    plane.query(EXPIRE)
+    use_unknown_credential(device)
+    device._store.write("UPDATE device SET credential_expires_ms = 1")
+    send(device, 1)
+    with gateway(plane, device, lambda _: 302), pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    with gateway(plane, device):
+        assert device.sync(retry_for_s=0).acknowledged == 1

@@ -357,5 +357,5 @@ def test_invalid_requests_are_refused(project: Project, monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize(("weight", "is_accepted"), [("0", False), ("0.000", False), ("0.05", True), ("1", True)])
 def test_the_weight_zero_declines_cloudevents(project: Project, weight: str, is_accepted: bool):
-    answer = project.get("events", accept=f"{CLOUDEVENTS}; q={weight}, application/json;q=0.01")
+    answer = project.get("events", accept=f"{CLOUDEVENTS}; charset=utf-8; q={weight}, application/json;q=0.01")
     assert answer.headers["content-type"] == (CLOUDEVENTS if is_accepted else "application/json")

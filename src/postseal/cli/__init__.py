@@ -15,7 +15,7 @@ from importlib import import_module
 from itertools import takewhile
 from typing import Any, TextIO
 
-from postseal.cli import stdio
+from postseal import stdio
 from postseal.sensitive import SENSITIVE
 
 ON_DEVICE = {
@@ -89,7 +89,7 @@ def main() -> None:
         if error.code:
             stdio.discard_stdout()
         if stdio.is_ctrl_c(error.code):
-            sys.excepthook = lambda *_: None
+            sys.excepthook = lambda _type, _error, _traceback: None
             raise KeyboardInterrupt from None  # Python runs its cleanup, and then ends by the signal.
         raise
 

@@ -26,7 +26,6 @@ from typing import Any, NoReturn, TypeVar, cast
 from postseal import tracing
 from postseal.cli import ON_DEVICE, REPEATED_OPTION, exec_handler
 from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
-from postseal.cli.stdio import discard_stdout, is_ctrl_c
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
@@ -46,6 +45,7 @@ from postseal.device.store import Store
 from postseal.device.system import start_timer
 from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Reason, Unreachable
 from postseal.private_files import exists, open_private
+from postseal.stdio import discard_stdout, exit_after_signal
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
 CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
@@ -84,8 +84,8 @@ def _configure_log(args: Namespace) -> None:
 
 def run(words: Sequence[str]) -> None:
     """Run the command that follows `postseal device`."""
-    if isinstance(sys.stdin, io.TextIOWrapper):
-        sys.stdin.reconfigure(encoding="utf-8-sig")  # JSON does not depend on the locale.
+    if isinstance(stdin := sys.stdin, io.TextIOWrapper):
+        stdin.reconfigure(encoding="utf-8-sig")  # JSON does not depend on the locale.
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.platform == "win32":
         sys.stdout.reconfigure(encoding="utf-8")  # A pipe would use the system's code page.
     args = parser().parse_args(words)
@@ -203,7 +203,7 @@ def parser() -> ArgumentParser:
     from_stdin = "With -, read one object per line from stdin. Nothing is stored until stdin ends, then all or none."
     option("data", metavar="JSON", help=f"The event's data as an object. {from_stdin}")
     option("--project", help="Required if the device has several projects.")
-    later_keys = "With -, the events after the first get KEY:item-2, KEY:item-3 and so on."
+    later_keys = "With -, the events after the first get KEY:item-2, KEY:item-3 and so on, up to 128 characters."
     option("--idempotency-key", metavar="KEY", help=f"Makes the command safe to repeat. {later_keys}")
 
     option = add("sync", _sync)
@@ -536,10 +536,7 @@ def _print_received(args: Namespace, reader_left: threading.Event, event: Comman
 def _exit_now(number: int, _frame: object) -> NoReturn:
     """Kill the programs and exit without waiting for any thread. The service sends their commands again."""
     exec_handler.kill_all(EXIT_WAIT_S)
-    if is_ctrl_c(128 + number):
-        signal.signal(number, signal.SIG_DFL)
-        signal.raise_signal(number)
-    os._exit(128 + number)
+    exit_after_signal(number)
 
 
 def _list_stop_signals() -> list[int]:

@@ -32,7 +32,6 @@ from postseal.cli.output import (
     say,
 )
 from postseal.cli.program import parse_text
-from postseal.cli.stdio import discard_stdout
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS, home_of
 from postseal.database.pool import Database, Part
@@ -45,6 +44,7 @@ from postseal.process import (
     shutdown_on_signal,
 )
 from postseal.settings import MAX_PORT
+from postseal.stdio import discard_stdout
 
 if TYPE_CHECKING:
     from postseal.delivery.sweep import Expired

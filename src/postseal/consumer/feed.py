@@ -294,10 +294,11 @@ class _Reader:
                 transport.call("POST", f"{self._subscription_path}/ack", Struct, document=ack, retries=retries)
                 break
             except Unavailable as error:
-                if not error.is_excess or time.monotonic() >= started_s + THROTTLED_ACK_S:
+                is_rate_limited = error.is_excess and self._transport.is_rate_limited
+                if not is_rate_limited or time.monotonic() >= started_s + THROTTLED_ACK_S:
                     raise
             transport.closed.wait(ACK_INTERVAL_S)
-            pause_s += ACK_RETRY_S  # Each wait postpones the next save, so that most of the time remains for events.
+            pause_s = THROTTLED_ACK_S  # Leave at least half of the time for events.
         self._saved_position, self._next_ack_s = cursor.position, time.monotonic() + pause_s
 
     def _close(self) -> None:

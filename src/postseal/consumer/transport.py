@@ -128,6 +128,8 @@ class Transport:
         self._retry_for_s = retry_for_s
         self._scale = 1.0  # Shortens pages for slow links, and long polls for proxies that end them.
         self._losses = 0  # Requests with `limit` or `wait_s` that were lost in a row.
+        self._is_throttled = False  # Whether the latest of those losses was a gateway's 429 or 503.
+        self.is_rate_limited = False  # Whether such a loss preceded the latest page. An outage admits no page.
 
     @property
     def warnings(self) -> Sequence[str]:
@@ -188,7 +190,7 @@ class Transport:
                 if (problem := response.problem) is None:
                     result = response.read(schema)
                     if scaled:
-                        self._scale, self._losses = min(self._scale * 9 / 8, 1.0), 0
+                        self._on_page()
                     return result
                 # Another address may belong to another cell, so only a 401 from the last working one is final.
                 is_temporary = problem.reason == Reason.UNAUTHENTICATED and self._client.failover.has_moved
@@ -220,10 +222,15 @@ class Transport:
                     self._client.close()  # `close` leaves the socket open while a request is using it.
         raise Unavailable(f"The client is closed. Create a new one. {doubt}".rstrip())
 
+    def _on_page(self) -> None:
+        self.is_rate_limited, self._is_throttled = self._is_throttled, False
+        self._scale, self._losses = min(self._scale * 9 / 8, 1.0), 0
+
     def _on_lost(self, error: RequestLost, elapsed_s: float, poll_s: float) -> int:
         """Shrink the following requests if necessary, and return the log level of the loss."""
         self._losses += 1
-        repeats = THROTTLED_REPEATS if isinstance(error, Throttled) else QUICK_REPEATS
+        self._is_throttled = isinstance(error, Throttled)
+        repeats = THROTTLED_REPEATS if self._is_throttled else QUICK_REPEATS
         if elapsed_s >= QUICK_LOSS_S or self._losses > repeats:  # A flaky gateway loses requests of any size.
             self._scale = max(self._scale / 2, MIN_SCALE)
         # A long poll keeps growing back into a proxy's timeout. That is no fault while a shorter poll can avoid it.

@@ -357,7 +357,7 @@ class Device:
         Leaving the block waits for the handlers, and a few seconds for pending events. A short block also waits for
         its first claim, so that a waiting command runs. After an exception, no further command starts.
         Forked children get no threads. A thread that a handler starts needs `daemon=False` to finish before the exit.
-        In asyncio, use `async with`. Handlers still run in threads.
+        In asyncio, use `async with`: a plain `with` hangs if a handler waits for the loop. Handlers run in threads.
         Raises DeviceError if the process cannot start a thread or open a file, if the device is closed, or if another
         block of this device handles different kinds.
         """

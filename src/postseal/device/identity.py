@@ -427,7 +427,7 @@ class StoredSession(Session):
         self._home, self._store, self._keys, self._owner = home, store, keys, owner
         self._offset_ms: float | None = None  # From the monotonic clock to the service's.
         self._refused: str | None = None  # The credential of a `switch_credential` that the disk did not store.
-        self._check_at_s = 0.0  # The earliest time of the next `check_credential`.
+        self._check_at_s = dict[int, float]()  # The earliest time of the next `check_credential`, by status.
 
     def is_for(self, identity: Identity) -> bool:
         """Whether `identity` is the device of this session."""
@@ -517,7 +517,7 @@ class StoredSession(Session):
 
         A status other than 401, such as a redirect to a login page, counts only if the credential seems expired.
         The previous credential is not tried: its success would not show that the service refuses the current one.
-        This happens at most once in RENEWAL_RETRY_S. A failure is not raised: the caller's error has better advice.
+        Each status gets one try in RENEWAL_RETRY_S. A failure is not raised: the caller's error has better advice.
         """
         url, current = self.endpoint()
 
@@ -528,9 +528,9 @@ class StoredSession(Session):
 
         is_401 = status == HTTPStatus.UNAUTHORIZED
         may_be_refusal = is_401 or time.time() * 1_000 >= self._read_own().credential_expires_ms
-        if time.monotonic() < self._check_at_s or current != doubted or not may_be_refusal:
+        if time.monotonic() < self._check_at_s.get(status, 0.0) or current != doubted or not may_be_refusal:
             return
-        self._check_at_s = time.monotonic() + RENEWAL_RETRY_S
+        self._check_at_s[status] = time.monotonic() + RENEWAL_RETRY_S
         with suppress(Unreachable, NotEnrolled):
             # A gateway may refuse every request, or may have stopped doing so a moment ago.
             if not is_401 or (is_recovery_reachable() and http.probe(url, "/v1/device/kinds", doubted) is None):

@@ -1,4 +1,4 @@
-"""Standard streams that behave the same however the parent process has set them up."""
+"""Standard streams that behave the same however the parent process has set them up, and exits after a signal."""
 
 import errno
 import io
@@ -7,7 +7,7 @@ import select
 import signal
 import sys
 from contextlib import suppress
-from typing import Any
+from typing import Any, NoReturn
 
 
 class _WaitingFile(io.RawIOBase):
@@ -77,5 +77,13 @@ def discard_stdout() -> None:
 
 
 def is_ctrl_c(exit_code: object) -> bool:
-    """Whether the process should end by SIGINT, and not with this exit code. Only then does bash stop its script."""
+    """Whether the process should end by SIGINT. After a plain exit with 130, bash would continue its script."""
     return exit_code == 128 + signal.SIGINT and sys.platform != "win32" and any(map(os.isatty, range(3)))
+
+
+def exit_after_signal(number: int) -> NoReturn:
+    """End the process without any cleanup. Main thread only."""
+    if is_ctrl_c(128 + number):
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+    os._exit(128 + number)
