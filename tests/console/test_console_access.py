@@ -3,15 +3,15 @@
 import asyncio
 import json
 import socket
+from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
-from dataclasses import replace
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from threading import Event
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -27,7 +27,7 @@ from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, TENANT_SHARES, UNKNOWN_TENANT
 from postseal.errors import Unavailable
 from postseal.limits import Rate, RateLimiter
-from postseal.registry.operation import AnyOperation, Operation, Request
+from postseal.registry.operation import Request
 from postseal.wire.envelope import decode_json
 from turns import record_turns
 from until import WAIT_LIMIT_S, until, waits_for_lock
@@ -181,36 +181,30 @@ def test_concurrent_copies_of_a_form_run_once(site: ConsoleSite, bare: Tenant):
     assert bare.changes().count("credential.create") == 2
 
 
-def fail_after_begin(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fail the next operation that has several transactions, after it has recorded its nonce."""
-    call = Operation.__call__
-
-    async def fail(operation: AnyOperation, *arguments: Any) -> Any:
-        if operation.method == "POST" and not operation.counts_matches:
-            monkeypatch.setattr(Operation, "__call__", call)
-            operation = replace(operation, function=AsyncMock(side_effect=Unavailable("an outage"), __name__="fail"))
-        return await call(operation, *arguments)
-
-    monkeypatch.setattr(Operation, "__call__", fail)
+@contextmanager
+def locked(site: ConsoleSite, table: str) -> Generator[None]:
+    """Make writes to the table time out. An operation with several transactions has recorded its nonce by then."""
+    with as_owner(site.access) as owner, owner.transaction():
+        owner.execute(f"LOCK {table} IN EXCLUSIVE MODE".encode())
+        yield
 
 
-def test_a_failed_send_can_be_submitted_again_and_runs_once(
-    site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-):
+def test_a_failed_send_can_be_submitted_again_and_runs_once(site: ConsoleSite, tenant: Tenant):
     """Regression: the repeat was refused as already submitted, although nothing had been sent."""
     path, count = tenant.base + "operations/deliveries.enqueue", "SELECT count(*) FROM deliveries WHERE tenant = %s"
     submit = partial(site.sign_in().post, path, destination="orders", data=json.dumps(decision()))
     [before] = tenant.sql(count)
-    fail_after_begin(monkeypatch)
-    assert [submit(nonce=nonce).status for nonce in "aaab"] == [503, 200, 200, 200]
+    with locked(site, "deliveries"):
+        assert submit(nonce="a").status == 503
+    assert [submit(nonce=nonce).status for nonce in "aab"] == [200, 200, 200]
     assert tenant.sql(count) == [before + 2]
 
 
-def test_a_partly_done_change_gets_a_new_form(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+def test_a_partly_done_change_gets_a_new_form(site: ConsoleSite, tenant: Tenant):
     submit = partial(site.sign_in().post, tenant.base + "operations/dead_letters.dismiss_all")
     [confirmed] = submit().find(r'name="confirmed" value="(\w+)"')
-    fail_after_begin(monkeypatch)
-    failed = submit(confirmed=confirmed, nonce="a")
+    with locked(site, "settlements"):
+        failed = submit(confirmed=confirmed, nonce="a")
     [nonce] = failed.find(r'name="nonce" value="(\w+)"')
     assert (failed.status, submit(confirmed=confirmed, nonce=nonce).status) == (503, 200)
 

@@ -86,8 +86,8 @@ def run(words: Sequence[str]) -> None:
     """Run the command that follows `postseal device`."""
     if isinstance(stdin := sys.stdin, io.TextIOWrapper):
         stdin.reconfigure(encoding="utf-8-sig")  # JSON does not depend on the locale.
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.platform == "win32":
-        sys.stdout.reconfigure(encoding="utf-8")  # A pipe would use the system's code page.
+    if isinstance(stdout := sys.stdout, io.TextIOWrapper) and sys.platform == "win32":
+        stdout.reconfigure(encoding="utf-8")  # A pipe would use the system's code page.
     args = parser().parse_args(words)
     _configure_log(args)
     try:

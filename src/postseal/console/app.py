@@ -155,8 +155,8 @@ class Console:
     ) -> Response:
         """Render a page. As in the API, a refusal is logged and audited, and the caller pays for the size."""
         if isinstance(page, Page) and page.reason:
-            error = error or Refused(page.reason)  # A form shows its own refusals.
-            refusal = Refusal(page.reason, new_correlation_id(), page.variables.get("error", "")).with_cause(error)
+            cause: Exception = error or page.variables.get("cause") or Refused(page.reason)  # A form shows its errors.
+            refusal = Refusal(page.reason, new_correlation_id(), page.variables.get("error", "")).with_cause(cause)
             caller = request.caller
             # For a session of all tenants, audit under the tenant and project in the path, which `authorise` checked.
             if caller and not caller.tenant and visit and visit.project != NONE:

@@ -230,7 +230,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         if error.is_fenced or PARTLY_DONE not in error.notes:
             raise
         # The operation has used the old nonce, so only a new form can complete the change.
-        return Page("form.html", Reason.UNAVAILABLE, **form, error=error.with_notes(str(error)))
+        return Page("form.html", Reason.UNAVAILABLE, **form, error=error.with_notes(str(error)), cause=error)
 
     view = render(operation.show, arguments | result) if operation.show else _default_view(operation, result)
     failure = operation.failure(arguments | result) if operation.failure else None
