@@ -282,3 +282,15 @@ def test_a_refused_acknowledgement_does_not_hold_back_buffered_events(
         feed.ack(next(feed))
         assert (next(feed).sequence, refusals[b"/ack"]) == (2, 0)
         assert plane.query("SELECT position FROM subscription_cursors WHERE tenant = %s") == [(0,)]
+
+
+def test_a_set_in_a_command_is_sorted(plane: Plane):
+    """Regression: each process had another order, so a repeat with the same idempotency key was a conflict."""
+    requests: list[bytes] = []
+    with (
+        proxy(plane, lambda request: requests.append(request) or TIMEOUT) as url,
+        Commands(url, "credential", PROJECT, retry_for_s=0) as commands,
+        pytest.raises(Unavailable),
+    ):
+        commands.send("sensor", "acme.restart", {"units": {8, 1}})
+    assert b'"units":[1,8]' in requests[0]

@@ -1,5 +1,6 @@
 """Numbers, text and large payloads of a tenant's own kinds, between a device and the service."""
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -119,3 +120,14 @@ def test_a_backlog_does_not_displace_acknowledged_events(
     device.send_all([Event(KIND, {"log": "x" * 30_000})] * 20)
     device.outbox.prune("apollo", 0)
     assert len(device.outbox.entries("acknowledged")) == 3
+
+
+def test_deeply_nested_data_is_not_stored(device: Device):
+    """Regression: the service could not parse the event, so the device blamed a proxy and retried forever."""
+    with pytest.raises(EventInvalid, match="more than 64 levels"):
+        device.send(KIND, json.loads('{"a":' * 100 + "1" + "}" * 100))
+
+
+def test_a_misspelled_uuid_is_named_as_a_cause(device: Device):
+    with pytest.raises(EventInvalid, match="UUIDs in lower case with hyphens"):
+        device.send("acknowledgement", {"ackEventId": "A" * 32, "verdict": "applied"})

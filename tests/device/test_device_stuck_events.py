@@ -34,7 +34,7 @@ def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
         send(device, number, idempotency_key=LONG_KEY if number == 3 else None)
     small, large = (device.outbox.pending_sizes("apollo", 3)[number] for number in (1, 3))
     with through(device, plane, refusing((small + large) // 2, answer("413 X", PAGE))):
-        with pytest.raises(Unreachable, match="event 3 of apollo is not acknowledged: a proxy refuses"):
+        with pytest.raises(Unreachable, match="sequence 3 of apollo is not acknowledged: a proxy refuses"):
             device.sync(retry_for_s=0)
         assert plane.cursor("sensor") == (2, 29)
         [condition] = device.status().conditions
@@ -79,7 +79,7 @@ def test_a_short_fault_rejects_nothing_although_the_window_is_full(
     """Regression: a gateway's disk was full for seconds, and large events were rejected."""
     device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * (WINDOW + 6)])
     with through(device, plane, lambda body: response if b"eHh4eHh4eHh4" in body else None):
-        with pytest.raises(Unreachable, match=f"event 1 of apollo is not acknowledged: .*{cause}"):
+        with pytest.raises(Unreachable, match=f"sequence 1 of apollo is not acknowledged: .*{cause}"):
             device.sync(retry_for_s=0)
         assert plane.cursor("sensor") == (0, WINDOW)
         assert re.search(cause, str(device.status().conditions))
@@ -186,7 +186,7 @@ def test_event_that_is_always_damaged_is_rejected_only_while_others_arrive(
     def damage_first(line: bytes) -> bytes:
         return line[:-1] + b" " if LONG_KEY.encode() in unwrap(line).payload else line
 
-    with damaging(device, plane, damage_first), pytest.raises(Unreachable, match="event 1 of apollo"):
+    with damaging(device, plane, damage_first), pytest.raises(Unreachable, match="sequence 1 of apollo"):
         device.sync(retry_for_s=0)
     monkeypatch.setattr(sender, "LOSS_INTERVAL_S", 0.0)
     with damaging(device, plane, lambda line: line[:-1] + b" "), pytest.raises(Unreachable):
@@ -355,7 +355,7 @@ def test_the_message_names_the_first_of_several_oversized_events(plane: Plane, d
         for _ in range(2):
             sync_repeatedly(device, 1)
             [condition] = device.status().conditions
-            assert condition.text.startswith("sending: event 1 of apollo is not acknowledged: a proxy refuses")
+            assert condition.text.startswith("sending: sequence 1 of apollo is not acknowledged: a proxy refuses")
             assert f"the event has {sizes[-1]:,} bytes" in condition.text
 
 
@@ -417,7 +417,7 @@ def test_a_backlog_passes_a_stuck_event_in_short_rounds(plane: Plane, device: De
     device.send_all([Event("heartbeat", beat(number)) for number in range(2, 21)])
     with (
         through(device, plane, lambda body: answer("413 X", PAGE) if b"a2tra2tra2tr" in body else None),
-        pytest.raises(Unreachable, match="event 1 of apollo"),
+        pytest.raises(Unreachable, match="sequence 1 of apollo"),
     ):
         device.sync(retry_for_s=0)
     assert device.outbox.streams()[0].pending == 1

@@ -207,7 +207,7 @@ def test_an_outage_does_not_change_the_order_of_events(device: Device, cron: Cro
 def test_the_error_names_the_size_and_the_time_that_an_event_needs(device: Device, cron: Cron):
     device.send_all([LARGE, *beats(1)])
     cron.duration_s, cron.ends_s = large_takes(math.inf), math.inf
-    with pytest.raises(Unreachable, match=r"event 1 of apollo.* 27 kB.* 3 minutes"):
+    with pytest.raises(Unreachable, match=r"sequence 1 of apollo.* 27 kB.* 3 minutes"):
         device.sync(retry_for_s=0)
 
 

@@ -230,9 +230,13 @@ def _add_outbox_commands(add: Callable[..., Callable[..., object]]) -> None:
     option("--after", metavar="NUMBER", type=event_number, default=0, help="Start after this event.")
     option("--limit", metavar="N", type=_between(1, 1_000), default=100, help="Page size. Default: 100.")
     option = add("outbox retry", _retry, "Queue rejected events again.")
-    option("numbers", metavar="NUMBER", type=event_number, nargs="+", help="An event number from `outbox list`.")
+    option(
+        "numbers", metavar="NUMBER", type=event_number, nargs="+", help="From `outbox list`. It is not the sequence."
+    )
     option = add("outbox drop", _drop, "Delete rejected events, or pending events of a project that the device left.")
-    option("numbers", metavar="NUMBER", type=event_number, nargs="*", help="An event number from `outbox list`.")
+    option(
+        "numbers", metavar="NUMBER", type=event_number, nargs="*", help="From `outbox list`. It is not the sequence."
+    )
     option("--project", help="Delete this project's unsent and possibly lost events. The device must have left it.")
     option("--rejected", action="store_true", help="Delete only the rejected events. Works with any --project.")
 

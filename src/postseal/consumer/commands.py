@@ -210,7 +210,10 @@ class Commands:
             raise Refused(error.reason, f"{advice} {error.detail or error.reason}") from None
 
     def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
-        """Store a command durably on the service, and return its id."""
+        """Store a command durably on the service, and return its id.
+
+        In `data`, a UUID, time or Decimal becomes text, bytes become base64, and a set becomes a sorted list.
+        """
         return self._post("/commands", _Sent, {"device": device, "kind": kind}, data, **options).command
 
     def send_many(
@@ -322,7 +325,7 @@ class Commands:
         if replace_key is not None:
             document["replaceKey"] = replace_key
         try:
-            body = encode(document)
+            body = encode(document, order="deterministic")  # A repeat in another process must order a set the same way.
         except TypeError as error:
             raise ValueError(f"The command's data must be JSON: {error}. Convert the value first.") from None
         if b"null" in body:  # msgspec also writes null for NaN and infinity.

@@ -231,7 +231,7 @@ class Batcher:
         if not self._loss_order and [*self.stuck.values()].count(TRIED_PROBE) % 2:  # Rule 2, across processes.
             self.reach = self.reach or PROBE_WINDOW
         for number, sequence, size_bytes, _ in (row for row in rows if self._is_stuck(row[0])):
-            problem = f"event {sequence} of {self.project}: an earlier attempt to send it failed"
+            problem = f"sequence {sequence} of {self.project}: an earlier attempt to send it failed"
             advice = f"{RETRIES} check this machine's network.{self._advise_on_size(size_bytes, is_slow=True)}"
             self.paused.setdefault(number, Pause(Unreachable(problem, advice=advice), Backoff()))
 
@@ -345,7 +345,7 @@ class Batcher:
             advice = error.advice + self._advise_on_size(len(event.envelope), is_slow=elapsed_s >= FAST_BATCH_S)
             self.failure = error = RequestLost(error.problem, error.retry_after_s, advice, code=error.code)
         self._loss_order[event.number] = 1 + max(self._loss_order.values(), default=0)
-        problem = f"event {event.sequence} of {event.project} is not acknowledged: {error.problem}"
+        problem = f"sequence {event.sequence} of {event.project} is not acknowledged: {error.problem}"
         named = RequestLost(problem, None, error.advice, code=error.code)
         if self._is_probing:
             if not self._lost_probes:  # The next process must try another probe.

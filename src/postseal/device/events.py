@@ -51,6 +51,7 @@ from postseal.wire.payload import (
 
 MAX_PATH_CHARACTERS: Final = 100  # In the description of an invalid member.
 FIELD_NAME: Final = re.compile("[A-Za-z_][A-Za-z0-9_]{0,23}")  # An error may quote such a key. Most tokens are longer.
+MAX_LEVELS: Final = 64  # The service cannot parse much deeper data, which would look like damage in transit.
 PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory.
 
 decode_payload: Final = msgspec.json.Decoder(dict[str, Any]).decode
@@ -100,18 +101,21 @@ class PendingEvent:
     envelope: bytes = field(repr=False)
 
 
-def _find_null(data: object) -> str | None:
-    """No schema allows null, so the device can report it without knowing the schema."""
+def _find_fault(data: object) -> str | None:
+    """Report null and deep nesting. No schema allows them, so the device does not need the schema."""
     values = [data]
-    while values:
-        value = values.pop()
-        if value is None:
-            return "$.data contains None (null): leave the member out"
-        if isinstance(value, dict):
-            values.extend(cast("dict[str, object]", value).values())
-        elif isinstance(value, list):
-            values.extend(cast("list[object]", value))
-    return None
+    for _ in range(MAX_LEVELS):
+        level, values = values, list[object]()
+        for value in level:
+            if value is None:
+                return "$.data contains None (null): leave the member out"
+            if isinstance(value, dict):
+                values.extend(cast("dict[str, object]", value).values())
+            elif isinstance(value, list):
+                values.extend(cast("list[object]", value))
+        if not values:
+            return None
+    return f"$.data has more than {MAX_LEVELS} levels: flatten it"
 
 
 class _AnyKind(Mapping[str, Kind]):
@@ -120,7 +124,7 @@ class _AnyKind(Mapping[str, Kind]):
     def __getitem__(self, name: str) -> Kind:
         if not CUSTOM_KIND.fullmatch(name):
             raise KeyError(name)
-        return Kind(name, {}, _find_null)
+        return Kind(name, {}, _find_fault)
 
     def __iter__(self) -> Iterator[str]:
         return iter(())

@@ -395,7 +395,8 @@ def _open(payload: bytes, kinds: Kinds, *, has_canonical_data: bool = False) -> 
     except (ValueError, RecursionError) as error:
         raise _refusal(payload, _describe_error(error)) from None
     if not ((has_canonical_data and isinstance(opened, CustomPayload)) or _is_canonical(payload, opened)):
-        raise Refused(Reason.PAYLOAD_INVALID, "the payload is not in RFC 8785 canonical form with ASCII member names")
+        form = "RFC 8785 canonical form with ASCII member names, and UUIDs in lower case with hyphens"
+        raise Refused(Reason.PAYLOAD_INVALID, f"the payload is not in {form}")
     _require_schema(opened, kinds, if_unknown=Reason.PAYLOAD_INVALID)
     return opened
 
