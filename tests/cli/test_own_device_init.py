@@ -120,3 +120,17 @@ def test_a_folder_that_is_named_by_mistake_keeps_its_mode(machine: Machine):
 @pytest.mark.parametrize(("value", "folder"), [("/state", "/state"), ("relative", "~/.local/state")])
 def test_the_default_home_does_not_depend_on_the_working_directory(value: str, folder: str):
     assert Home(None, {"XDG_STATE_HOME": value}).root == Path(folder, "postseal/device").expanduser()
+
+
+def test_a_malformed_name_or_fleet_code_is_explained(machine: Machine, service: Service):
+    assert "name is invalid" in machine("init", "acme", "Runner_1", "--url", service.url, "--code", "psf_a").why
+    assert "begins with `psf_`" in machine("init", "acme", "--url", service.url, "--code", '"psf_a"').err
+
+
+def test_another_users_home_is_not_abandoned(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    """Regression: after a container's user id changed, the advice was to choose a new folder."""
+    device.home.chmod(0o770)
+    monkeypatch.setattr(Home, "make_private", lambda _: None)  # Only the owner can change the mode.
+    monkeypatch.setattr("os.geteuid", lambda: 5002)
+    with pytest.raises(own_device.DeviceError, match="Run this as the owner"):
+        Home(device.home).create()

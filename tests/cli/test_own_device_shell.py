@@ -3,6 +3,7 @@
 import json
 import os
 import select
+import signal
 import subprocess
 from pathlib import Path
 
@@ -101,3 +102,18 @@ def test_following_fails_once_its_reader_is_gone(device: Machine, decide: Decide
     with os.fdopen(writing, "wb") as pipe:
         command = [POSTSEAL, "device", "receive", "--follow", "--home", device.home]
         assert subprocess.run(command, stdout=pipe, timeout=DEADLINE_S, check=False).returncode == 1
+
+
+def test_a_program_does_not_get_the_enrolment_code(device: Machine, decide: Decide):
+    decide()
+    printed = run_script(device, "POSTSEAL_DEVICE_CODE=psf_secret postseal device receive --exec env").stdout
+    assert ("RESULT_FILE=" in printed, "psf_secret" in printed) == (True, False)
+
+
+def test_sigterm_ends_the_first_process_of_a_container(device: Machine):
+    container = ["unshare", "--map-root-user", "--pid", "--kill-child"]
+    command = [*container, POSTSEAL, "device", "send", "heartbeat", "-", "--home", device.home]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as process:
+        process.stdin.write(b" " * 200_000)  # This exceeds the pipe's buffer, so it waits for the command to start.
+        os.kill(int(Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()), signal.SIGTERM)
+        assert process.wait(DEADLINE_S) == 128 + signal.SIGTERM

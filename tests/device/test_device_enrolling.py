@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from hostile import answer, between, listening, problem, recording
+from hostile import answer, between, forward, listening, problem, recording
 from plane import Opened, Plane, beat, require_once, send, set_url
 
 from fleet import as_owner
@@ -625,6 +625,21 @@ def test_enrolment_outlasts_a_short_outage_behind_a_proxy(
         monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", 600.0)
         init()
     assert opened(tmp_path / "home").send("heartbeat", beat(1)).sequence == 1
+
+
+def test_enrolment_is_repeated_after_a_lost_response(plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    lost = list[bytes]()
+
+    def lose_first(request: bytes) -> bytes | None:
+        if lost:
+            return None
+        lost.append(forward(plane.url, request))
+        return b""
+
+    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", 600.0)
+    with listening(between(plane.url, lose_first)) as port:
+        plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
+    assert b'"credential"' in lost[0]
 
 
 def test_enrolment_outlasts_an_outage_after_a_long_rate_limit(

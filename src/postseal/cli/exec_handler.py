@@ -20,7 +20,7 @@ from typing import IO
 from postseal.cli.output import record, say
 from postseal.device import Command, Reject, system
 from postseal.device.commands import Handler, HandlerUnusable
-from postseal.device.home import HOME_VARIABLE, Home, file_error
+from postseal.device.home import CODE_VARIABLE, HOME_VARIABLE, Home, file_error
 from postseal.device.system import start_timer
 from postseal.errors import DeviceError
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES
@@ -54,6 +54,7 @@ def create(line: str, home: Home, timeout_s: int | None = None) -> Handler:
             file = Path(folder, "result")
             # The program's own `postseal device send` must not use the default home, which may be another tenant's.
             env = os.environ | home.export_owner() | {HOME_VARIABLE: str(home.root), "RESULT_FILE": str(file)}
+            env.pop(CODE_VARIABLE, None)  # The program may print its environment, and a fleet code enrols more devices.
             lock_file = home.program_lock(command.project)
             exit_code = _run_program(program, json.dumps(record(command)) + "\n", env, lock_file, timeout_s)
             try:

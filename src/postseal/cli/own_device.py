@@ -32,7 +32,7 @@ from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
 from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
-from postseal.device.home import TRANSPORT, Condition, Home, condition_log, read_stamp_age_s
+from postseal.device.home import CODE_VARIABLE, TRANSPORT, Condition, Home, condition_log, read_stamp_age_s
 from postseal.device.http import HttpClient, Session, is_allowed_url
 from postseal.device.identity import Identity, KeyStore, read_identity
 from postseal.device.logs import name_projects
@@ -48,7 +48,6 @@ from postseal.private_files import exists, open_private
 from postseal.stdio import discard_stdout, exit_after_signal
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
-CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
 RECEIVE_SUBJECTS = (
@@ -88,6 +87,8 @@ def run(words: Sequence[str]) -> None:
         stdin.reconfigure(encoding="utf-8-sig")  # JSON does not depend on the locale.
     if isinstance(stdout := sys.stdout, io.TextIOWrapper) and sys.platform == "win32":
         stdout.reconfigure(encoding="utf-8")  # A pipe would use the system's code page.
+    if os.getpid() == 1:  # Linux ignores the signals for which a container's first process has no handler.
+        signal.signal(signal.SIGTERM, _exit_now)
     args = parser().parse_args(words)
     _configure_log(args)
     try:
@@ -302,7 +303,12 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     is_fleet_code = code.startswith(FLEET_CODE_PREFIX)
     required = ("url", "tenant") if is_fleet_code else target
     if missing := [name for name in required if not target[name]]:
-        args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE")
+        hint = (
+            f". Only a fleet code, which begins with `{FLEET_CODE_PREFIX}`, needs no DEVICE"
+            if "device" in missing
+            else ""
+        )
+        args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE{hint}")
     was, becomes = old and f"{old.device} of {old.tenant}", "{device} of {tenant}".format_map(target)
     is_renamed = was not in (None, becomes) and not (is_fleet_code or args.restored)  # Neither of these can rename.
     if old and not (args.yes or is_fleet_code or args.restored):

@@ -44,11 +44,22 @@ from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import Syncer
 from postseal.device.system import call_within
 from postseal.device.trust import fetch_keyset
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason, Unreachable
+from postseal.errors import (
+    PATTERNS,
+    DeviceError,
+    HomeUnusable,
+    KeyUnusable,
+    NotEnrolled,
+    OutboxFull,
+    Reason,
+    RequestLost,
+    Unreachable,
+)
 from postseal.private_files import exists, replace_private
 from postseal.sensitive import hides_locals
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
+from postseal.wire.payload import ID
 
 RATE_LIMIT_WAIT_S = 300.0
 OUTAGE_WAIT_S = 30.0  # After a 502, 503 or 504. A failed connection is not repeated, because the URL may be wrong.
@@ -570,10 +581,15 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
                 raise ForeignResponse(error.status, advice) from None
             if not wait(error.status, None):
                 raise
+        except RequestLost as error:  # The service may have taken the name, and a new home could not get it back.
+            if error.code != Unreachable.code or not wait(HTTPStatus.BAD_GATEWAY, None):
+                raise
 
 
 def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool) -> CodeRefused:
     """List the possible causes, because the service does not say why it refuses a code."""
+    if not ID.fullmatch(device):
+        return CodeRefused("the device's name is invalid", f"Use {PATTERNS[ID.pattern]}.")
     if not code.startswith(FLEET_CODE_PREFIX):
         return CodeRefused(
             f"the code is not for {device} of {tenant}, or is wrong, expired or already used",
@@ -595,7 +611,7 @@ def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is
             "Ask an operator for a new code. `postseal fleet-code list` shows the state of each code.",
         )
     return CodeRefused(
-        f"the name {device} is taken or invalid, or {bad_code}",
+        f"the name {device} is taken, or {bad_code}",
         f"If an earlier attempt or installation on this machine may have taken the name, {invite}, and use that code."
         " Otherwise choose a name that no device or destination has ever had, or ask an operator to check"
         " `postseal fleet-code list`.",

@@ -27,6 +27,7 @@ from postseal.pids import read_pid_namespace
 from postseal.private_files import close_to_group, exists, make_private_folder, open_private, sync_path
 
 TENANT_VARIABLE: Final = "POSTSEAL_DEVICE_TENANT"
+CODE_VARIABLE: Final = "POSTSEAL_DEVICE_CODE"
 HOME_VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
 LOCK_POLL_S: Final = 0.1
 LOCK_TIMEOUT_S: Final = 30.0
@@ -313,6 +314,8 @@ class Home:
                 self.make_private()
             if sys.platform != "win32" and self.root.stat().st_mode & 0o077:
                 advice = f"Run `chmod 700` on it, or choose a separate folder such as {self.root / 'device'}."
+                if self.root.stat().st_uid != os.geteuid() and exists(self.database):
+                    advice = OWNER_ADVICE  # Another folder would abandon the pending events.
                 raise HomeUnusable(f"other users can access {self.root}", advice)
         except OSError as error:
             failure = file_error(self.root, "created", error)

@@ -265,7 +265,7 @@ RULES: Final = (
         [
             _about_devices(
                 "is silent: check its power, network, process and disk space, and that its gateway allows "
-                "POST /v1/device/report. Run `postseal device status` on it",
+                "POST /v1/device/report. Run `postseal device status` on it. If it is gone, retire it",
                 health.SILENT,
             )
         ],
@@ -320,7 +320,9 @@ RULES: Final = (
     Rule(
         AlertKind.CREDENTIAL_EXPIRING,
         [
-            _about_devices("must renew its credential: run `postseal device sync` on it", health.EXPIRING),
+            _about_devices(
+                "must renew its credential: run `postseal device sync` on it. If it is gone, retire it", health.EXPIRING
+            ),
             CREDENTIAL_ENDS,
         ],
     ),
