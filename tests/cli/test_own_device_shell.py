@@ -117,3 +117,9 @@ def test_sigterm_ends_the_first_process_of_a_container(device: Machine):
         process.stdin.write(b" " * 200_000)  # This exceeds the pipe's buffer, so it waits for the command to start.
         os.kill(int(Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()), signal.SIGTERM)
         assert process.wait(DEADLINE_S) == 128 + signal.SIGTERM
+
+
+def test_a_sync_mentions_earlier_rejections(device: Machine):
+    device("send", "acme.unknown", "{}")
+    runs = [device("sync") for _ in range(2)]
+    assert [(ran.code, ran.err.count("rejected events: 1")) for ran in runs] == [(1, 1), (0, 1)]

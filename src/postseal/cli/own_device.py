@@ -413,6 +413,8 @@ def _sync(args: Namespace) -> None:
         problems.append(rejected_condition(report.rejected))
     # These conditions do not fail the sync. A stuck or missing receiver cannot log its own problem.
     notes = [c for c in conditions if c.subject in (TRANSPORT, LATENCY) or (c.subject, c.code) in IDLE_RECEIVERS]
+    if not report.rejected:  # Another run got the verdict, and a job may delete the home after this sync.
+        notes += [each for each in conditions if each.code == "events_rejected"]
     for problem in (*problems, *notes):
         say(str(problem))
     if Counter(list_losses(home.database)) - earlier_losses:  # Only this run fails, because the device works again.

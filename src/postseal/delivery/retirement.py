@@ -73,6 +73,7 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     Its new envelopes are refused, its pull destinations are disabled, and its id cannot be reused. Its queued commands
     and its intents are cancelled. Its credential stays valid, so duplicates are still acknowledged. Events that
     wait behind a gap enter the feed. Repeat an interrupted call, which may have retired only some of its streams.
+    Repeating a completed call is a `conflict`.
     """
     while (retired := await operator.transact(_retire, request)) is None:
         pass

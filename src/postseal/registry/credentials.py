@@ -360,7 +360,7 @@ LIMIT 1
     show="{revoked} revoked",
 )
 async def revoke_credentials(operator: Operator, request: CredentialFilter) -> Revoked:
-    """Revoke all credentials that match the filters. After a failure, some may already be revoked."""
+    """Revoke all credentials that match the filters. This needs the database. A failure may leave some revoked."""
     if request.device:
         await operator.transact(require_visible, request.device)
     if request.project and not request.include_shared:
