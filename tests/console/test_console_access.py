@@ -205,8 +205,19 @@ def test_a_partly_done_change_gets_a_new_form(site: ConsoleSite, tenant: Tenant)
     [confirmed] = submit().find(r'name="confirmed" value="(\w+)"')
     with locked(site, "settlements"):
         failed = submit(confirmed=confirmed, nonce="a")
-    [nonce] = failed.find(r'name="nonce" value="(\w+)"')
-    assert (failed.status, submit(confirmed=confirmed, nonce=nonce).status) == (503, 200)
+    nonce, kept = failed.find(r'name="(?:nonce|confirmed)" value="(\w*)"')
+    assert (failed.status, kept) == (503, confirmed)
+    submit(confirmed=kept, nonce=nonce)
+    assert not tenant.sql(
+        "SELECT sequence FROM settlements WHERE tenant = %s AND project = 'apollo' AND state = 'dead'"
+    )
+
+
+def test_a_refused_send_keeps_its_idempotency_key(site: ConsoleSite, tenant: Tenant):
+    """A rate limit can refuse the repeat of a send whose response was lost. A new nonce would then send it twice."""
+    path = tenant.base + "operations/deliveries.enqueue"
+    refused = site.sign_in().post(path, destination="absent", data=json.dumps(decision()), nonce="a")
+    assert (refused.status, refused.find(r'name="nonce" value="(\w+)"')) == (404, ["a"])
 
 
 def test_a_form_that_ran_no_operation_can_be_reloaded(site: ConsoleSite, tenant: Tenant):

@@ -346,6 +346,34 @@ def test_a_page_keeps_its_origin_if_a_proxy_forbids_referrers(page: Page, tenant
     assert tenant.changes() == ["destination.disable"]
 
 
+def test_a_held_enter_key_confirms_nothing(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations/orders")
+    page.keyboard.down("Enter")
+    open_form(page, "Disable").get_by_role("button").press("Enter")  # The key is still down, so this is a repeat.
+    assert page.locator("dialog button:enabled").count() == 1
+
+
+def test_a_late_secret_is_shown_although_the_session_has_ended(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Rotate secret")
+    page.evaluate("""() => {
+        const real = fetch;
+        fetch = async (...request) => {
+            fetch = real;
+            const response = await real(...request);
+            document.querySelector('main h1').id = 'committed';
+            return new Promise((resolve) => { window.respond = () => resolve(response); });
+        };
+    }""")
+    dialog.get_by_role("button").click()
+    page.wait_for_selector("#committed")
+    page.context.clear_cookies()
+    page.keyboard.press("Escape")
+    expect(page.locator("#stale p")).not_to_contain_text("last refresh")  # The refresh has found the sign-in page.
+    page.evaluate("respond()")
+    expect(dialog.get_by_role("link", name="Close")).to_be_visible()
+
+
 def test_a_form_outside_a_dialog_takes_only_one_click(page: Page):
     page.goto("/-/-/projects")
     page.evaluate("addEventListener('submit', (event) => event.preventDefault())")

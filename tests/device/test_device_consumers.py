@@ -284,13 +284,14 @@ def test_a_refused_acknowledgement_does_not_hold_back_buffered_events(
         assert plane.query("SELECT position FROM subscription_cursors WHERE tenant = %s") == [(0,)]
 
 
-def test_a_set_in_a_command_is_sorted(plane: Plane):
-    """Regression: each process had another order, so a repeat with the same idempotency key was a conflict."""
+@pytest.mark.parametrize(("units", "sent"), [({8, 1}, b"[1,8]"), ({8: 1}, b'{"8":1}')])
+def test_a_commands_data_is_sorted_if_possible(plane: Plane, units: object, sent: bytes):
+    """Regression: each process ordered a set differently, so a repeat with the same key was a conflict."""
     requests: list[bytes] = []
     with (
         proxy(plane, lambda request: requests.append(request) or TIMEOUT) as url,
         Commands(url, "credential", PROJECT, retry_for_s=0) as commands,
         pytest.raises(Unavailable),
     ):
-        commands.send("sensor", "acme.restart", {"units": {8, 1}})
-    assert b'"units":[1,8]' in requests[0]
+        commands.send("sensor", "acme.restart", {"units": units})
+    assert sent in requests[0]

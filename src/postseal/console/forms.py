@@ -221,6 +221,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         if nonce and "idempotency_key" in operation.fields:  # Unlike a nonce, a key lets a repeat finish a failed send.
             key = arguments.get("idempotencyKey") or hashlib.sha256(nonce.encode()).hexdigest()[:32]
             request, nonce = msgspec.structs.replace(request, idempotency_key=key), ""
+            form["nonce"] = texts.get("nonce", "")  # A refusal may follow a lost success, so the key must stay.
         result = _shown_part(operation, await visit.run(operation, request, nonce))
     except Repeated:
         raise  # Show no new form, because one more click would run the change again.
@@ -230,6 +231,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         if error.is_fenced or PARTLY_DONE not in error.notes:
             raise
         # The operation has used the old nonce, so only a new form can complete the change.
+        form["confirmed"] = texts.get("confirmed", "")  # A new confirmation would also cover later rows.
         return Page("form.html", Reason.UNAVAILABLE, **form, error=error.with_notes(str(error)), cause=error)
 
     view = render(operation.show, arguments | result) if operation.show else _default_view(operation, result)

@@ -5,6 +5,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import suppress
 from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, SupportsFloat, TypedDict, TypeVar, Unpack
 from uuid import UUID, uuid4
@@ -212,7 +213,7 @@ class Commands:
     def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
         """Store a command durably on the service, and return its id.
 
-        In `data`, a UUID, time or Decimal becomes text, bytes become base64, and a set becomes a sorted list.
+        In `data`, a UUID, time or Decimal becomes text, bytes become base64, and a set becomes a list.
         """
         return self._post("/commands", _Sent, {"device": device, "kind": kind}, data, **options).command
 
@@ -325,7 +326,7 @@ class Commands:
         if replace_key is not None:
             document["replaceKey"] = replace_key
         try:
-            body = encode(document, order="deterministic")  # A repeat in another process must order a set the same way.
+            body = _encode(document)
         except TypeError as error:
             raise ValueError(f"The command's data must be JSON: {error}. Convert the value first.") from None
         if b"null" in body:  # msgspec also writes null for NaN and infinity.
@@ -377,6 +378,13 @@ def _path_of(command: str) -> str:
 def _path_of_broadcast(broadcast: Broadcast) -> str:
     require_type(Broadcast, "the result of `send_many` or `send_all`", broadcast=broadcast)
     return f"/broadcasts/{broadcast.broadcast}"
+
+
+def _encode(document: object) -> bytes:
+    """Sort sets if possible, because a repeat in another process must have the same data. Raises TypeError."""
+    with suppress(TypeError):  # msgspec sorts neither mixed sets nor keys other than strings.
+        return encode(document, order="deterministic")
+    return encode(document)
 
 
 def _in_thread(

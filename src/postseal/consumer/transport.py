@@ -129,7 +129,7 @@ class Transport:
         self._scale = 1.0  # Shortens pages for slow links, and long polls for proxies that end them.
         self._losses = 0  # Requests with `limit` or `wait_s` that were lost in a row.
         self._is_throttled = False  # Whether the latest of those losses was a gateway's 429 or 503.
-        self.is_rate_limited = False  # Whether such a loss preceded the latest page. An outage admits no page.
+        self.is_rate_limited = False  # Whether the latest page arrived right after a 429 or 503.
 
     @property
     def warnings(self) -> Sequence[str]:

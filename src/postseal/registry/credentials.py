@@ -360,7 +360,10 @@ LIMIT 1
     show="{revoked} revoked",
 )
 async def revoke_credentials(operator: Operator, request: CredentialFilter) -> Revoked:
-    """Revoke all credentials that match the filters. This needs the database. A failure may leave some revoked."""
+    """Revoke all credentials that match the filters. After a failure, some may already be revoked.
+
+    This does not work with --url.
+    """
     if request.device:
         await operator.transact(require_visible, request.device)
     if request.project and not request.include_shared:

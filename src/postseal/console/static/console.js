@@ -4,22 +4,31 @@ const REFRESH_MS = 3000;
 const REFRESH_TIMEOUT_MS = 20000;
 const TOAST_MS = 6000;
 const NO_RESPONSE = "The service did not respond, or a proxy refused the request.";
-const SIGNED_OUT = "Your session has ended. Copy your input, reload the page to sign in, and check the state.";
+const SIGNED_OUT = "Your session has ended. Copy your input, reload the page, and check the state.";
 
 const $ = (selector, root = document) => root.querySelector(selector);
 const dialog = $("dialog");
 const liveButton = $("#live");
 let hasChanged = false;
+let pendingForms = 0;
 let latestRefresh = 0;
 let isForcePending = false;
+
+// Leaving would discard a dialog's input, or a secret that is shown or on its way.
+function mayLeave() {
+  return !dialog.open && pendingForms === 0;
+}
+
+// Whether the session has ended, or another tab has signed in.
+function hasOtherSession(page) {
+  const [own, current] = [document, page].map((root) => $(".account [name=csrf]", root)?.value);
+  return Boolean($("#secret", page) || (current && current !== own));
+}
 
 async function load(url, options) {
   const response = await fetch(url, options);
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
-  if (dialog.open) return page; // Leaving would discard the dialog's input or its secret.
-  const [own, current] = [document, page].map((root) => $(".account [name=csrf]", root)?.value);
-  if (response.redirected) location.assign(response.url); // The session has ended.
-  else if (current && current !== own) location.reload(); // Another tab has signed in.
+  if ((response.redirected || hasOtherSession(page)) && mayLeave()) location.reload();
   return page;
 }
 
@@ -28,14 +37,14 @@ function toast(text) {
   $("#toast").animate({ opacity: [1, 0] }, { delay: TOAST_MS, fill: "both" });
 }
 
-// Returns the response's panel, or null if the service did not respond.
+// Returns the response's panel, SIGNED_OUT, or null if the service did not respond.
 async function loadPanel(url, options) {
   const page = await load(url, options).catch(() => null);
-  return page && $(".panel", page);
+  return page && (hasOtherSession(page) ? SIGNED_OUT : $(".panel", page));
 }
 
 function showPanel(panel) {
-  if (panel && $("#secret", panel)) return toast(SIGNED_OUT);
+  if (panel === SIGNED_OUT) return toast(SIGNED_OUT);
   const message = panel ? $("[data-toast]", panel)?.textContent : `${NO_RESPONSE} Check the state, then retry.`;
   if (message) {
     toast(message);
@@ -64,13 +73,13 @@ async function submitDialog(form) {
     headers: { "Content-Type": "application/x-www-form-urlencoded" }, // The default has a charset, which is refused.
     body: new URLSearchParams(new FormData(form)),
   });
-  if (panel && $("#secret", panel) && form.isConnected) {
+  if (panel === SIGNED_OUT && form.isConnected) {
     $("[data-retry] strong", form).textContent = SIGNED_OUT;
     $("[data-retry] p", form).remove();
     $("[data-retry]", form).hidden = false;
     return;
   }
-  if ((!panel || panel.matches("[data-temporary]")) && form.isConnected) {
+  if (form.isConnected && (!panel || panel.matches("[data-temporary]"))) {
     // The form keeps its nonce, so the service recognises a repeat.
     $("[data-retry] strong", form).textContent = panel ? $(".notice strong", panel).textContent : NO_RESPONSE;
     $("[data-retry]", form).hidden = false;
@@ -106,7 +115,7 @@ async function refresh({ force }) {
   if (liveButton) liveButton.textContent = isHeldBack && !localStorage.paused ? "Waiting" : "Live";
   if (isCurrent && !isHeldBack) regions.forEach((region, index) => region.replaceWith(fresh[index]));
   // The change may have deleted the object that this page shows.
-  if (mustReload && !dialog.open) location.assign($(".parent")?.href ?? location.href);
+  if (mustReload && mayLeave()) location.assign($(".parent")?.href ?? location.href);
 }
 
 async function keepCurrent() {
@@ -156,6 +165,8 @@ document.addEventListener("change", ({ target }) => {
 
 document.addEventListener("keydown", (event) => {
   if (event.key === "Escape") closeMenu();
+  // Like a double click, a held key could confirm or close a panel that has just appeared.
+  if (event.key === "Enter" && event.repeat && event.target.matches("dialog :not(textarea)")) event.preventDefault();
   if (event.key === "/" && !event.target.closest("input, textarea, dialog") && $(".filters input[type=search]")) {
     event.preventDefault();
     $(".filters input[type=search]").focus();
@@ -169,7 +180,8 @@ document.addEventListener("submit", (event) => {
   $("button[type=submit]", form).disabled = true;
   if (dialog.contains(form)) {
     event.preventDefault();
-    submitDialog(form);
+    pendingForms++;
+    submitDialog(form).finally(() => pendingForms--);
   }
 });
 
