@@ -3,11 +3,9 @@
 import asyncio
 import logging
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from plane import NewThreads, Opened, Plane, run_program, send
@@ -210,12 +208,3 @@ def test_two_blocks_cannot_reject_each_others_commands(device: Device):
 def test_a_returned_rejection_is_no_success(plane: Plane, device: Device):
     plane.deliver("sensor")
     assert device.receive(lambda _command: Reject("busy")).rejected == 1
-
-
-@pytest.mark.parametrize(("error", "outcome"), [(Reject("busy"), "rejected"), (OSError(), "deferred")])
-def test_a_returned_future_decides_the_outcome(plane: Plane, device: Device, error: Exception, outcome: str):
-    """Regression: the command succeeded before its work had run, so failed work was never retried."""
-    plane.deliver("sensor")
-    with ThreadPoolExecutor(1) as pool:
-        report = device.receive(lambda _command: pool.submit(Mock(side_effect=error)))
-    assert (report.claimed, getattr(report, outcome)) == (1, 1)

@@ -243,7 +243,7 @@ class Device:
         A call can end while commands wait, for example after 100 claims. To drain them, repeat it until `claimed` is 0.
         `handler` is a function, or a mapping from kinds to functions. Its return value, None or a dict of up to 16 KiB
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
-        If the handler returns a `concurrent.futures.Future`, the device waits for it and uses its outcome.
+        A returned future is not awaited, so the command succeeds at once. Return its `result()` to wait for the work.
         To end the call from a signal handler, call `sys.exit` or raise another BaseException that is not an Exception.
         Handlers run in the calling thread, so a slow one delays all projects. `connected()` keeps projects independent.
         A result leaves after its project's earlier events, so a backlog delays the return. Commands that arrive during

@@ -4,10 +4,9 @@ import hashlib
 import os
 import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
-from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -69,14 +68,13 @@ Handlers = Handler | Mapping[str, Handler]
 
 
 def call_handler(handlers: Handlers, command: Command) -> object:
-    """Call the handler of the command's kind, and wait if it returns a Future. Raises Reject if there is none."""
+    """Call the handler of the command's kind. Raises Reject if there is none."""
     handler = handlers if callable(handlers) else handlers.get(command.kind)
     if handler is None:
         raise Reject("unknown_kind", f"this device has no handler for {command.kind}")
     pid = os.getpid()
     try:
-        value = handler(command)
-        return cast("Future[object]", value).result() if isinstance(value, Future) else value
+        return handler(command)
     except ExceptionGroup as group:  # An asyncio.TaskGroup wraps the exceptions of its tasks.
         rejection, others = group.split(Reject)
         if others or not rejection:
