@@ -89,6 +89,9 @@ def _replacing_handlers(numbers: list[int], on_signal: Callable[[int, FrameType 
     previous = {number: signal.signal(number, on_signal) for number in numbers}
     try:
         yield
+    except GeneratorExit:  # A signal made `with` abandon the block. By now, the previous handlers are out of date.
+        previous.clear()
+        raise
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)
