@@ -2,6 +2,7 @@
 
 import errno
 from pathlib import Path
+from typing import Any, TextIO
 from unittest.mock import patch
 
 import pytest
@@ -48,7 +49,13 @@ def test_backup_and_restore_round_trip(
 
 def test_commands_report_their_success_if_stdout_is_closed(on_database: Cli, access: Access, tmp_path: Path) -> None:
     """Regression: they exited with 1 and no message, and a repeated restore found a database that was not empty."""
-    closed = patch("postseal.cli.output.echo", side_effect=OSError(errno.EPIPE, "Broken pipe"))
+
+    def fail_on_stdout(*values: object, file: TextIO | None = None, **options: Any) -> None:
+        if file is None:
+            raise OSError(errno.EPIPE, "Broken pipe")
+        print(*values, file=file, **options)
+
+    closed = patch("postseal.cli.output.print", fail_on_stdout, create=True)
     with closed, empty_database(access) as target:
         assert "The migration succeeded" in on_database("migrate", "--json").why
         assert "The recovery succeeded" in on_database("recover", "--json").why

@@ -167,7 +167,7 @@ def test_a_single_receive_succeeds_with_slow_handlers(plane: Plane, home: Path, 
     plane.deliver("sensor", 2)
     handled = list[int]()
 
-    def take_long(_args: object, command: Command) -> None:
+    def take_long(_args: object, _reader_left: object, command: Command) -> None:
         handled.append(command.sequence)
         monkeypatch.setattr(dispatch, "uptime_s", lambda: uptime_s() + Settings().lease_s - 4)
 

@@ -288,7 +288,7 @@ def test_a_single_receive_succeeds_if_it_has_retried_a_failed_command(
     """Regression: it exited with 1, and said that the command would be retried later."""
     failures, receive = [ValueError()], Device.receive
 
-    def fail_once(_args: object, _command: Command) -> None:
+    def fail_once(*_: object) -> None:
         if failures:
             raise failures.pop()
 
