@@ -46,6 +46,7 @@ from postseal.http import nats as inbound
 from postseal.http.app import App
 from postseal.registry.operation import Operator
 from postseal.rules.delivery import Code
+from postseal.service import compose
 from postseal.service.worker import running_worker
 from postseal.settings import Settings
 from postseal.wire.envelope import BATCH_PATH, unwrap
@@ -806,3 +807,32 @@ def test_invalid_urls_are_refused(service: Plane, tmp_path: Path, monkeypatch: p
     monkeypatch.setitem(sys.modules, "nats", None)
     with pytest.raises(StartupError, match=r"pip install '\.\[nats\]'"):
         configured_sender(Settings(nats_url="nats://host"), 1)
+
+
+async def test_a_copy_of_the_service_cannot_acknowledge_an_event(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a staging copy with the same NATS account took events, which production then lacked."""
+    send(device, 1)
+    [event] = device.outbox.load([1])
+    identity = unwrap(event.envelope).identity.hex()
+    verdict = {"outcome": "accepted", "eventIdentity": identity, "sequence": 1, "contiguousThrough": 1, "highest": 1}
+    reply = Reply(200, {"content-type": "application/x-ndjson"}, json.dumps(verdict | {"status": 201}), "copy")
+    monkeypatch.setattr(inbound.NatsConsumer, "_post", AsyncMock(return_value=reply))
+    await asyncio.to_thread(device.sync)
+    assert plane.numbers("sensor") == [1]
+    assert "a copy of the service" in str(device.status().conditions)
+
+
+async def test_processes_agree_on_the_instance_also_after_a_database_restart(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(compose, "INSTANCE_EVERY_S", 0.01)
+    async with Database(access.of(Part.DELIVERY), prepare=False, size=2) as database:
+        start = partial(compose._nats_key, Settings(data_dir=str(tmp_path)), database)
+        async with start() as first, start() as second:
+            before = first.instance
+            assert second.instance == before
+            restarted = compose.READ_INSTANCE.replace("start_time()", "start_time() + '1 us'")
+            monkeypatch.setattr(compose, "READ_INSTANCE", restarted)
+            await until_async(lambda: first.instance == second.instance != before)

@@ -75,7 +75,7 @@ class NatsClient(HttpClient):
         super().__init__(session)
         self._nats_url, self._fallback, self._is_stopping = nats_url, fallback, is_stopping
         self._service_key: bytes | None = None
-        self._subject = ""
+        self._subject = self._instance = ""
 
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
@@ -89,6 +89,7 @@ class NatsClient(HttpClient):
                     if key.public_key is None:
                         raise Unreachable("the service does not use NATS")
                     self._service_key, self._subject = from_base64url(key.public_key), key.subject
+                    self._instance = key.instance
                 if response := self._send_batch(Exchange.start(self._service_key), headers["Authorization"], body):
                     self._fallback.on_success()
                     return response
@@ -123,7 +124,11 @@ class NatsClient(HttpClient):
             headers[name] = value
         response = self._parse(reply.status, headers, reply.body.encode())
         is_uncommitted = b'"reason":"unavailable"' in response.body  # A batch reports this on its lines.
-        return None if is_uncommitted or response.reason in RETRIED_OVER_HTTP else response
+        if is_uncommitted or response.reason in RETRIED_OVER_HTTP:
+            return None
+        if reply.instance != self._instance:  # Only the service at the device's URL may acknowledge an event.
+            raise Unreachable("the service's database has restarted, or a copy of the service uses its NATS account")
+        return response
 
     async def _watch(self, work: Coroutine[object, object, Reply | None]) -> Reply | None:
         """Raise TimeoutError after an abort, or if the work is slow during a shutdown."""
@@ -153,6 +158,6 @@ class NatsClient(HttpClient):
                     raise client.last_error
                 with suppress(TimeoutError, CryptoError, ValueError):  # A forged reply is ignored.
                     return exchange.decrypt_reply((await replies.next_msg(POLL_S)).data)
-            raise Unreachable("the service did not reply: check its log, the broker and the user's permissions")
+            raise Unreachable("the service did not reply: check its log, its stream and consumer, and the permissions")
         finally:
             await broker.close(client)

@@ -210,8 +210,8 @@ class DeviceEndpoints:
 
     async def get_nats_key(self, request: ApiRequest[Nothing, Nothing]) -> NatsKey:
         """Get the encryption key and the subject for the batches that a device sends through NATS."""
-        key = self._service.nats_key
-        return NatsKey(to_base64url(key.public) if key else None, subject_of(request.caller.tenant))
+        key, subject = self._service.nats_key, subject_of(request.caller.tenant)
+        return NatsKey(to_base64url(key.public), subject, key.instance) if key else NatsKey(None, subject)
 
     async def enrol(self, request: Request) -> Response:
         """Enrol a device with a one-time code or a fleet code."""

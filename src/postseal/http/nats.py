@@ -174,7 +174,8 @@ class NatsConsumer:
         request = Request(scope, receive, self._app.proxies, self._app.budget, None)
         response = await self._respond_within_share(request, max(len(authorization) + len(body), MIN_BATCH_BYTES))
         fields = {name.decode(): value.decode() for name, value in response.headers}
-        return Reply(response.status, fields | {"date": formatdate(usegmt=True)}, response.body.decode())
+        fields["date"] = formatdate(usegmt=True)
+        return Reply(response.status, fields, response.body.decode(), self._key.instance)
 
     async def _respond_within_share(self, request: Request, size_bytes: int) -> Response:
         authenticator, credential = self._authenticator, request.credential

@@ -4,14 +4,16 @@ A custom credential verifier, key store or sender is passed as an argument (docs
 """
 
 import asyncio
+import secrets
 import time
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import LiteralString
 
 from postseal.database.access import Access, WriteGate
-from postseal.database.pool import POOL_SIZE, READ_POOL_SIZE, Database, Part, connect
+from postseal.database.pool import POOL_SIZE, READ_POOL_SIZE, Connection, Database, Part, connect
 from postseal.delivery.destination_secrets import load_key_at_start
 from postseal.delivery.enqueue import Enqueued, Outbox, outbox_of
 from postseal.delivery.failover import watched_database
@@ -19,6 +21,7 @@ from postseal.delivery.pull import PullQueue
 from postseal.delivery.push.http import Sender
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.sweep import SWEEP_CONNECTIONS
+from postseal.errors import Unavailable
 from postseal.feed.polls import LongPolls
 from postseal.fleet import alerts
 from postseal.ingest.commit import CommitConnection, Committer
@@ -34,6 +37,7 @@ from postseal.registry.signing_keys import SigningKeys
 from postseal.service.status import Readiness, Sampler, check_key_files, sampling
 from postseal.service.worker import worker_connections
 from postseal.settings import Settings
+from postseal.tasks import repeating
 from postseal.wire.nats import ServiceKey
 from postseal.wire.payload import Kinds
 
@@ -191,8 +195,33 @@ async def running_service(
         await stack.enter_async_context(presence.flushing())
         stack.push_async_callback(inbox.refusals.close)
         if settings.nats_url:
-            service = replace(service, nats_key=ServiceKey((await load_key_at_start(settings, delivery)).nats_seed))
+            service = replace(service, nats_key=await stack.enter_async_context(_nats_key(settings, delivery)))
         yield service
+
+
+# All processes of one installation get the same value. A copy differs, even if it comes from a disk snapshot.
+READ_INSTANCE: LiteralString = """
+SELECT encode(sha256(timestamptz_send(pg_postmaster_start_time()) || textsend(current_database())), 'hex')
+"""
+INSTANCE_EVERY_S = 5.0
+
+
+@asynccontextmanager
+async def _nats_key(settings: Settings, database: Database) -> AsyncGenerator[ServiceKey]:
+    """Yield the key, and keep its `instance` current across restarts and failovers of the database."""
+    key = ServiceKey((await load_key_at_start(settings, database)).nats_seed)
+
+    async def read(connection: Connection) -> None:
+        [[key.instance]] = await (await connection.execute(READ_INSTANCE)).fetchall()
+
+    async def refresh() -> None:
+        with suppress(Unavailable):  # The pool logs an outage. Devices use HTTP while the processes disagree.
+            await database.transact(read, tenant=None)
+
+    key.instance = secrets.token_hex()  # If the first read fails, no other process may match.
+    await refresh()
+    async with repeating("nats instance", refresh, every_s=INSTANCE_EVERY_S):
+        yield key
 
 
 @asynccontextmanager

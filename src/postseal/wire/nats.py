@@ -25,10 +25,14 @@ def subject_of(tenant: str) -> str:
 
 
 class NatsKey(msgspec.Struct, frozen=True, rename="camel"):
-    """The service's X25519 public key, in base64url. It is null if the service does not use NATS."""
+    """The service's X25519 public key, in base64url. It is null if the service does not use NATS.
+
+    A reply counts only if it has the same `instance`.
+    """
 
     public_key: Annotated[str, msgspec.Meta(min_length=43, max_length=43)] | None
     subject: Annotated[str, msgspec.Meta(pattern=TENANT_SUBJECT.pattern)]
+    instance: str = ""
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -37,10 +41,16 @@ class Reply(msgspec.Struct, frozen=True):
     status: int
     headers: dict[str, str]
     body: str
+    instance: str = ""
 
 
 class ServiceKey:
-    """The service's key pair, made from a secret seed of 32 bytes."""
+    """The service's key pair, made from a secret seed of 32 bytes.
+
+    A copy of the installation has the same keys, so `instance` identifies the running database.
+    """
+
+    instance = ""
 
     def __init__(self, seed: bytes) -> None:
         self.public, self.secret = bindings.crypto_kx_seed_keypair(seed)
