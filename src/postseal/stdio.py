@@ -1,4 +1,4 @@
-"""Standard streams that behave the same however the parent process has set them up, and exits after a signal."""
+"""The interface to the parent process: the standard streams, and the exit status after a signal."""
 
 import errno
 import io

@@ -53,6 +53,7 @@ UP_TO_DATE = "the database is up to date"
 MIGRATION_INTERRUPTED = (
     "The migration was interrupted, and its outcome is unknown. Repeat the command with the same options."
 )
+IF_COPY = 'If the original still runs, follow "Start a copy" in docs/recovery.md, or both send to its receivers.'
 RESTORE_INTERRUPTED = (
     "The restore was interrupted, and its outcome is unknown. Repeat the command. "
     "If the database was unused before and is now not empty, this restore has committed."
@@ -146,6 +147,7 @@ def restore_database(
             print_record(result)
             echo("Changes made after the backup are lost. Run `postseal recover` for a report.")
             echo("Repeat later legal holds and revocations before `postseal serve` or `postseal tenant move`.")
+            echo(IF_COPY)
             if restored.fleet_codes:
                 echo(
                     "Run `postseal fleet-code revoke` for each fleet code that was revoked or used up after the backup."
@@ -217,9 +219,9 @@ def verify_database(
     for part in report.unrecorded_parts:
         say(
             f"The database has no record of the archive part {part}. It is forged, or comes from an interrupted "
-            "run or from before a restore or failover. Do not rely on its rows. Keep the part if the database has lost "
-            "its events. Otherwise run `postseal archive`, and verify the live database while no run is active. You "
-            "can delete the part if it is still reported."
+            "run, from a copy of this installation, or from before a restore or failover. Do not rely on its rows. "
+            "Keep the part if the database has lost its events. Otherwise run `postseal archive`, and verify the live "
+            "database while no run is active. You can delete the part if it is still reported."
         )
     if session.as_json:
         print_json(record(report) | _findings(report))
