@@ -35,5 +35,5 @@ with (
                             raise
                         print(agent, "cannot cancel job", job, error, flush=True)
             elif event.kind == "command-result":
-                print(agent, data["status"], data.get("value") or data.get("text"))
-                print(*db.execute("SELECT * FROM jobs ORDER BY job"), sep="\n", flush=True)
+                print(agent, data["status"], repr(data.get("value") or data.get("text")))
+                print(*db.execute("SELECT * FROM jobs ORDER BY job LIMIT 20"), sep="\n", flush=True)

@@ -16,9 +16,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from nacl.signing import SigningKey
-from receiver import Refused, UnknownKey, open_envelope, read_keys, require_route, store_once
+from receiver import Refused, UnknownKey, WrongRoute, open_envelope, read_keys, require_route, require_store, store_once
 
-PEM = Path(os.environ["KEY_FILE"]).read_text().splitlines()
+PEM = Path(os.environ["KEY_FILE"]).read_text().strip().splitlines()
 KEY = SigningKey(base64.b64decode("".join(PEM[1:-1]))[-32:])
 
 
@@ -38,13 +38,13 @@ def call(path, document):
     fields = f'("@method" "@path" "content-digest");keyid="{KEYID}"'
     signed = f'"@method": POST\n"@path": {path}\n"content-digest": {digest}\n"@signature-params": {fields}'
     headers = {
-        "Authorization": f"Bearer {os.environ['CREDENTIAL']}",
         "Content-Type": "application/json",
         "Content-Digest": digest,
         "Signature-Input": f"sig1={fields}",
         "Signature": f"sig1=:{base64.b64encode(KEY.sign(signed.encode()).signature).decode()}:",
     }
     request = urllib.request.Request(os.environ["POSTSEAL_URL"] + path, body, headers)
+    request.add_unredirected_header("Authorization", f"Bearer {os.environ['CREDENTIAL'].strip()}")
     with urllib.request.urlopen(request, timeout=60) as answer:
         return json.load(answer)
 
@@ -60,6 +60,9 @@ def handle(item, keys):
     except UnknownKey:
         print("untrusted", item["sequence"], flush=True)
         return settlement | {"verdict": "untrusted"}
+    except WrongRoute:
+        print("retry", item["sequence"], "wrong route: check TENANT and DEVICE", flush=True)
+        return settlement | {"verdict": "retry"}
     except Refused as refused:
         print("reject", item["sequence"], refused, flush=True)
         return settlement | {"verdict": "reject"}
@@ -70,6 +73,9 @@ def handle(item, keys):
     return settlement | {"verdict": "delivered"}
 
 
+BAD_RESPONSE = (OSError, ValueError, KeyError, TypeError, http.client.HTTPException)  # A proxy can send anything.
+
+require_store()
 number = 0
 while True:
     number = max(number + 1, time.time_ns() // 1_000_000)
@@ -80,11 +86,11 @@ while True:
             call("/v1/deliveries/settle", {"items": [handle(item, keys) for item in items]})
     except urllib.error.HTTPError as error:
         problem = {}
-        with error, suppress(OSError, ValueError):  # A proxy's response may not be JSON.
-            problem = json.load(error)
+        with error, suppress(*BAD_RESPONSE):
+            problem = dict(json.load(error))
         number = problem.get("highest", number)  # After `claim_repeated`, for example if the clock was set back.
         print("retrying after", error, problem.get("detail", ""), flush=True)
         time.sleep(1 if "highest" in problem else 5)
-    except (OSError, ValueError, http.client.HTTPException) as error:  # The service repeats unsettled deliveries.
+    except BAD_RESPONSE as error:  # The service repeats unsettled deliveries.
         print("retrying after", error, flush=True)
         time.sleep(5)

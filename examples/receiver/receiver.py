@@ -25,6 +25,10 @@ class UnknownKey(Refused):
     """The envelope names a key that is not in the key file. The file may be outdated."""
 
 
+class WrongRoute(Refused):
+    """The event is for another destination. This program's settings may be wrong."""
+
+
 def is_valid(key, message, signature):
     """Check a base64 Ed25519 signature."""
     try:
@@ -91,7 +95,7 @@ def require_route(event, tenant, project, audience):
     """Refuse an event for another destination."""
     expected = {"tenant": tenant, "project": project, "producer": "controlplane", "audience": audience}
     if not isinstance(event, dict) or event.get("route") != expected:
-        raise Refused("wrong route")
+        raise WrongRoute("wrong route")
 
 
 TABLE = """
@@ -102,6 +106,12 @@ CREATE TABLE IF NOT EXISTS received (
 """
 
 
+def require_store():
+    """Exit unless STORE names a file. For an empty name, SQLite would use a temporary database."""
+    if not os.environ.get("STORE"):
+        raise SystemExit("Set STORE to the path of an SQLite file.")
+
+
 def store_once(store, event):
     """Store the event. Return False for a duplicate."""
     route = event["route"]
@@ -109,6 +119,7 @@ def store_once(store, event):
     # A restored service signs a delivery again with a new sequence and event id, but with the same key and data.
     content = json.dumps([route, event["idempotencyKey"], event["data"]], sort_keys=True)
     fingerprint = hashlib.sha256(content.encode()).hexdigest()
+    store.execute("PRAGMA synchronous = EXTRA")  # By default, a power cut can undo the latest commit.
     with store:
         store.execute(TABLE)
         inserted = store.execute(
@@ -174,6 +185,7 @@ class Receiver(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
+    require_store()
     read_keys(os.environ["KEYS"])  # Fail now if the file is unusable. A destination's test does not need it.
     server = ThreadingHTTPServer(("127.0.0.1", int(os.environ.get("PORT", "9000"))), Receiver)
     print(f"listens on port {server.server_port}", flush=True)

@@ -2,15 +2,19 @@
 
 import asyncio
 import json
+import runpy
 import sqlite3
 import sys
 import time
 import urllib.request
 from base64 import urlsafe_b64encode
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler
 from ipaddress import ip_network
 from pathlib import Path
+from socketserver import TCPServer
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -26,7 +30,7 @@ from postseal.delivery.push.secrets import PROBE, Scheme, Secret, for_receiver, 
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, wrap
-from until import until
+from until import WAIT_LIMIT_S, until
 
 EXAMPLE = tables.ROOT / "examples" / "receiver"
 SEED = bytes(range(32))
@@ -182,9 +186,9 @@ def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
             ask(f"{url}/v1/projects/apollo/deliveries", sender, wanted, **{"Idempotency-Key": str(uuid4())})
         (tmp_path / "keys.json").write_text(json.dumps(ask(f"{url}/v1/keys", device.token.reveal())))
         spoil(tmp_path / "store.db", device.name, 2)
-        (tmp_path / "device.pem").write_bytes(ed25519.seed_to_pem(device.seed))
+        (tmp_path / "device.pem").write_bytes(ed25519.seed_to_pem(device.seed) + b"\n")
         environment = {
-            "CREDENTIAL": device.token.reveal(),
+            "CREDENTIAL": device.token.reveal() + "\n",
             "KEY_FILE": str(tmp_path / "device.pem"),
             "POSTSEAL_URL": url,
             "KEYS": str(tmp_path / "keys.json"),
@@ -210,8 +214,61 @@ def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
             (tmp_path / "new.json").rename(tmp_path / "keys.json")
             ask(f"{url}/v1/projects/apollo/deliveries", sender, wanted, **{"Idempotency-Key": str(uuid4())})
             assert line_of(puller) == "untrusted 3"
+        (tmp_path / "keys.json").write_text(json.dumps(ask(f"{url}/v1/keys", device.token.reveal())))
+        with running([sys.executable, file], environment | {"DEVICE": "typo"}, tmp_path) as puller:
+            assert "number must be higher" in line_of(puller)
+            with as_owner(access) as owner:
+                owner.execute("UPDATE queue SET due_at = now()")
+            assert line_of(puller) == "retry 3 wrong route: check TENANT and DEVICE"
     with running([sys.executable, file], environment, tmp_path) as puller:
         assert line_of(puller).startswith("retrying after")
+
+
+def puller_settings(folder: Path, url: str) -> dict[str, str]:
+    (folder / "device.pem").write_bytes(ed25519.seed_to_pem(SEED))
+    return settings(Scheme.V1, folder) | {
+        "KEY_FILE": str(folder / "device.pem"),
+        "CREDENTIAL": "secret",
+        "POSTSEAL_URL": url,
+    }
+
+
+@pytest.mark.parametrize("program", ["receiver.py", "puller.py"])
+def test_an_empty_store_is_refused(program: str, tmp_path: Path):
+    """Regression: each delivery was confirmed and discarded."""
+    environment = puller_settings(tmp_path, "http://127.0.0.1:1") | {"STORE": ""}
+    with running([sys.executable, EXAMPLE / program], environment, tmp_path) as process:
+        assert process.wait(WAIT_LIMIT_S) == 1
+
+
+def test_a_commit_of_the_store_also_syncs_its_directory(tmp_path: Path):
+    """Regression: after a power cut, the deleted journal came back and undid a confirmed delivery."""
+    store_once = runpy.run_path(str(EXAMPLE / "receiver.py"))["store_once"]
+    with closing(sqlite3.connect(tmp_path / "store.db")) as store:
+        store_once(store, {"route": ROUTE, "sequence": 1, "idempotencyKey": "a", "data": {}})
+        assert store.execute("PRAGMA synchronous").fetchone() == (3,)
+
+
+def test_the_puller_survives_a_redirect_and_keeps_its_credential(tmp_path: Path):
+    credentials: list[str | None] = []
+
+    class Portal(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.wfile.write(b"HTTP/1.0 302 Found\r\nLocation: /login\r\n\r\n")
+
+        def do_GET(self) -> None:
+            credentials.append(self.headers["Authorization"])
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n{}")
+
+    with TCPServer(("127.0.0.1", 0), Portal) as portal:
+        portal.timeout = WAIT_LIMIT_S
+        environment = puller_settings(tmp_path, f"http://127.0.0.1:{portal.server_address[1]}")
+        with running([sys.executable, EXAMPLE / "puller.py"], environment, tmp_path) as puller:
+            for _ in range(2):
+                portal.handle_request()
+            assert credentials == [None]
+            assert line_of(puller).startswith("retrying after")
 
 
 def spoil(store: Path, audience: str, sequence: int) -> None:
