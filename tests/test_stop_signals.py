@@ -298,3 +298,22 @@ except KeyboardInterrupt:
     sys.exit(130)
 """
     assert run_program(program) == (128 + number, [])
+
+
+@pytest.mark.parametrize(("within_s", "lines"), [(60, ["graceful"]), (0, [])], ids=["forwarded", "pressed again"])
+@pytest.mark.parametrize("block", ["defer_signals()", "shutdown_on_signal(60)"])
+def test_a_ctrl_c_that_the_parent_forwards_counts_once(block: str, within_s: int, lines: list[str]) -> None:
+    """Regression: under npm or `timeout`, one Ctrl-C skipped the shutdown and left the database running."""
+    program = f"""
+import postseal.process
+postseal.process.COPY_WITHIN_S = {within_s}
+os.dup2(os.openpty()[1], 0)
+async def flow():
+    with postseal.process.{block}:
+        for _ in range(2):
+            signal.raise_signal(signal.SIGINT)
+            await asyncio.sleep(0)
+        print("graceful")
+asyncio.run(flow())
+"""
+    assert run_program(program)[1] == lines

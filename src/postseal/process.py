@@ -20,12 +20,14 @@ from typing import Any, TypeVar
 
 import structlog
 
-from postseal.stdio import exit_after_signal
+from postseal.stdio import exit_after_signal, is_ctrl_c
 
 T = TypeVar("T")
 
 FORCED_EXIT_CODE = 128 + signal.SIGTERM
 """Exit code of a shutdown that timed out or was forced by a second signal."""
+
+COPY_WITHIN_S = 0.25  # A person does not press Ctrl-C twice in this time.
 
 SPARE_DESCRIPTORS = 128  # Reserved for the database, logs and accepting connections.
 OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
@@ -36,15 +38,21 @@ FULL_COLLECTION_SHARE = 0.001  # The fraction of time spent on full collections,
 
 @dataclass(slots=True)
 class _Signals:
-    received: bool = False
+    first_s: float | None = None  # When the first signal arrived.
     pending: int | None = None  # A signal that waits for `exit_if_signalled`.
     queued: list[int] = field(default_factory=list[int])  # Signals that wait for the event loop.
     explanations: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
 
+    def is_copy(self, number: int) -> bool:
+        """A closed terminal can send SIGHUP twice. Parents such as npm and `timeout` forward the terminal's Ctrl-C."""
+        if self.first_s is None:
+            return False
+        return number == signal.SIGHUP or (is_ctrl_c(128 + number) and time.monotonic() < self.first_s + COPY_WITHIN_S)
+
     def note(self, number: int, _frame: FrameType | None) -> None:
-        if not self.received:
-            self.received, self.pending = True, number
-        elif number != signal.SIGHUP:  # A closed terminal can send SIGHUP twice.
+        if self.first_s is None:
+            self.first_s, self.pending = time.monotonic(), number
+        elif not self.is_copy(number):
             self.exit_now(number)
 
     def exit_now(self, number: int) -> None:
@@ -140,8 +148,8 @@ def handling_signals(on_signal: Callable[[int], None]) -> Generator[None]:
     loop = asyncio.get_running_loop()
 
     def queue(number: int, _frame: FrameType | None) -> None:
-        if number != signal.SIGHUP or not _signals.received:  # See `_Signals.note`.
-            _signals.received = True
+        if not _signals.is_copy(number):
+            _signals.first_s = _signals.first_s or time.monotonic()
             _signals.queued.append(number)
             loop.call_soon_threadsafe(dispatch)
 

@@ -1,5 +1,6 @@
 """The operator's commands in shell scripts: unset variables, closed streams and Ctrl-C."""
 
+import io
 import os
 import pty
 import signal
@@ -12,6 +13,7 @@ import pytest
 from ran import Cli
 from running import DEADLINE_S, POSTSEAL
 
+from postseal.cli.output import confirm
 from postseal.registry.kind_schemas import parse_schema
 
 
@@ -58,3 +60,9 @@ cli.main()"""
         command = [sys.executable, "-c", program]
         ran = subprocess.run(command, stdin=stdin, capture_output=True, timeout=DEADLINE_S, check=False)
     assert (ran.returncode, ran.stderr) == (-signal.SIGINT, b"")
+
+
+def test_an_undecodable_answer_means_no(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"\xd0y\n"), "utf-8"))
+    with pytest.raises(SystemExit, match="1"):
+        confirm("Delete it?")

@@ -5,7 +5,7 @@ import json
 import select
 import sys
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime
 from typing import Any, NoReturn, cast
@@ -215,8 +215,10 @@ def say(line: str) -> None:
 def confirm(question: str) -> None:
     """Ask a question, and exit unless the user answers yes."""
     print(f"{text(question)} [y/N] ", end="", file=sys.stderr, flush=True)
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        fail("nothing was changed: answer y, or add --yes")
+    with suppress(UnicodeDecodeError):
+        if sys.stdin.readline().strip().lower() in ("y", "yes"):
+            return
+    fail("nothing was changed: answer y, or add --yes")
 
 
 def fail(line: str) -> NoReturn:
