@@ -93,7 +93,7 @@ def test_a_refused_code_changes_nothing(plane: Plane, home: Path, device: Device
     """A wrong or used code, or one for another device, leaves the home unchanged."""
     before = read_identity(device._store)
     for code, name in (("pse_" + "0" * 43, "sensor"), (plane.invite("other"), "sensor"), ("garbage", "../sensor")):
-        with pytest.raises(NotEnrolled, match="ask an operator for a new code"):
+        with pytest.raises(NotEnrolled, match="name is invalid" if "/" in name else "ask an operator for a new code"):
             enrol_with(plane, home, code, name)
     assert read_identity(device._store).credential == before.credential
 

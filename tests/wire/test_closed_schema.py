@@ -230,7 +230,7 @@ def nested(levels: int) -> bytes:
         (b"", "not a JSON"),
         (b"{", "not a JSON"),
         (b"{} {}", "not a JSON"),
-        (b"\xef\xbb\xbf{}", "not a JSON"),
+        ("{}".encode("utf-16"), "not a JSON"),
         (b'{"title":"\xff"}', "not a JSON"),
         (b'{"title":"\\ud800"}', "not a JSON"),
         (b'{"title":' + b"[" * 60_000, "not a JSON"),
