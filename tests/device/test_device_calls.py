@@ -546,3 +546,10 @@ def test_a_date_without_a_zone_is_not_local_time(date: str, monkeypatch: pytest.
             assert classify_response(429, {"retry-after": date}, 0).retry_after_s == 60
     finally:
         time.tzset()
+
+
+def test_a_request_that_outlasts_close_closes_its_socket():
+    with calling(responding(answer("200 OK", b"{}"))) as client:
+        client.on_activity = client.close
+        client.get("/")
+        assert client.connection._socket is None

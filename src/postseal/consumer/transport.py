@@ -217,9 +217,6 @@ class Transport:
                     raise Unavailable(message, is_fenced=is_fenced, is_excess=isinstance(error, Throttled)) from None
                 log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
-            finally:
-                if self.closed.is_set():
-                    self._client.close()  # `close` leaves the socket open while a request is using it.
         raise Unavailable(f"The client is closed. Create a new one. {doubt}".rstrip())
 
     def _on_page(self) -> None:

@@ -409,6 +409,8 @@ class HttpClient:
                         lost = lost if _may_be_limit(error) else error
             finally:
                 self._is_long_poll, self._large_until_s = False, min(self._large_until_s, system.uptime_s())
+                if self.connection.is_closed:  # `close` waits only briefly for this lock.
+                    self.connection.disconnect()
         self.session.has_hidden_limit |= lost is not None
         if late_refusal:  # Only the response shows that the refusals were not an outage.
             self.on_delay(late_refusal)
