@@ -206,7 +206,7 @@ class Shutdown:
     def request(self) -> None:
         """Begin the shutdown."""
         if not self.requested.is_set():
-            asyncio.get_running_loop().call_later(self._timeout_s, _force_exit)
+            asyncio.get_running_loop().call_later(self._timeout_s, _on_shutdown_timeout)
         self.requested.set()
 
 
@@ -217,16 +217,23 @@ def shutdown_on_signal(timeout_s: float, *, force_on_repeat: bool = True) -> Gen
 
     def on_signal(_number: int) -> None:
         if force_on_repeat and shutdown.requested.is_set():
-            os._exit(FORCED_EXIT_CODE)
+            _force_exit()
         shutdown.request()
 
     with handling_signals(on_signal):
         yield shutdown
 
 
-def _force_exit() -> None:
+def _on_shutdown_timeout() -> None:
     structlog.get_logger().error("shutdown timed out")
-    os._exit(FORCED_EXIT_CODE)
+    _force_exit()
+
+
+def _force_exit() -> None:
+    # An explanation blocks if the reader of stderr is stalled, and no further signal may come.
+    signal.signal(signal.SIGALRM, lambda _number, _frame: os._exit(FORCED_EXIT_CODE))
+    signal.alarm(1)
+    _signals.exit_now(signal.SIGTERM)
 
 
 def collect_rarely() -> None:

@@ -306,3 +306,26 @@ def test_unresponsive_database_does_not_block_shutdown() -> None:
             assert took_s < 20  # The parts wait for one database timeout together, not in turn.
             assert code == 0
             assert "Traceback" not in "".join(err.rest())
+
+
+FORCES_AN_EXIT = """
+import asyncio, signal, threading
+from postseal.process import explaining_forced_exit, shutdown_on_signal
+def explain():
+    print("explained", flush=True)
+    threading.Event().wait()
+async def serve():
+    with explaining_forced_exit(explain), shutdown_on_signal({timeout_s}):
+        for _ in range({signals}):
+            signal.raise_signal(signal.SIGTERM)
+        await asyncio.Event().wait()
+asyncio.run(serve())
+"""
+
+
+@pytest.mark.parametrize(("signals", "timeout_s"), [(1, 0), (2, 3_600)])
+def test_a_forced_exit_is_explained_and_happens_even_if_the_explanation_blocks(signals: int, timeout_s: int) -> None:
+    """Regression: nothing said that the embedded database was still running."""
+    command = [sys.executable, "-c", FORCES_AN_EXIT.format(signals=signals, timeout_s=timeout_s)]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
+    assert (ran.returncode, "explained" in ran.stdout) == (143, True)
