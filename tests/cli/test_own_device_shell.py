@@ -123,3 +123,13 @@ def test_a_sync_mentions_earlier_rejections(device: Machine):
     device("send", "acme.unknown", "{}")
     runs = [device("sync") for _ in range(2)]
     assert [(ran.code, ran.err.count("rejected events: 1")) for ran in runs] == [(1, 1), (0, 1)]
+
+
+@pytest.mark.parametrize("words", ["--version", "--help", "device send --help"])
+def test_help_that_cannot_be_printed_causes_no_traceback(words: str):
+    reading, writing = os.pipe()
+    os.close(reading)
+    with Path("/dev/full").open("w") as full_disk, os.fdopen(writing, "w") as closed_pipe:
+        for stdout, lines in ((full_disk, 1), (closed_pipe, 0)):
+            ran = subprocess.run([POSTSEAL, *words.split()], stdout=stdout, stderr=subprocess.PIPE, check=False)
+            assert (ran.returncode, len(ran.stderr.splitlines())) == (1, lines)

@@ -3,6 +3,7 @@
 Exit codes: 0 success, 1 failure, 2 wrong usage, 3 restored with violations, 128 plus the number of a stop signal.
 """
 
+import errno
 import gc
 import os
 import re
@@ -84,7 +85,8 @@ def main() -> None:
     if (user := os.environ.pop("POSTSEAL_USER", None)) is not None:
         _switch_user(user)
     try:
-        _dispatch(sys.argv[1:])
+        with _reporting_output_errors():
+            _dispatch(sys.argv[1:])
     except SystemExit as error:
         if error.code:
             stdio.discard_stdout()
@@ -94,10 +96,23 @@ def main() -> None:
         raise
 
 
+@contextmanager
+def _reporting_output_errors() -> Generator[None]:
+    """Exit without a traceback if the help or the version cannot be printed. Commands report their own errors."""
+    try:
+        yield
+    except BrokenPipeError:
+        sys.exit(1)
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        sys.exit(f"postseal: Cannot print: {error.strerror}. Free some space, or write to another disk.")
+
+
 def _dispatch(words: list[str]) -> None:
     match words:
         case ["--version"]:
-            print(import_module("importlib.metadata").version("postseal"))  # noqa: T201 - the text is ours
+            print(import_module("importlib.metadata").version("postseal"), flush=True)  # noqa: T201 - the text is ours
         case ["device", verb, *_] if verb in ON_DEVICE:
             with _loading():
                 own_device = import_module("postseal.cli.own_device")

@@ -89,7 +89,11 @@ def run(words: Sequence[str]) -> None:
         stdout.reconfigure(encoding="utf-8")  # A pipe would use the system's code page.
     if os.getpid() == 1:  # Linux ignores the signals for which a container's first process has no handler.
         signal.signal(signal.SIGTERM, _exit_now)
-    args = parser().parse_args(words)
+    try:
+        args = parser().parse_args(words)
+    finally:
+        if sys.stdout:
+            sys.stdout.flush()  # argparse does not flush its help, so a write error would appear only at exit.
     _configure_log(args)
     try:
         # Tracing starts first, because the home's owner may have no access to its libraries.
