@@ -393,12 +393,16 @@ def _single_values(schema: type[Struct], get_all: Callable[[str], list[str]]) ->
     return values
 
 
+_TENANT_HELP: Final = (
+    "Refuse the request unless the credential is for this tenant."
+    f" Repeat it in the query parameter `{TENANT_PARAMETER}`, because a proxy may remove this header."
+)
+
+
 class OperatorHeaders(Struct):
     """The optional headers of the admin API."""
 
-    tenant: (
-        Annotated[Id, Meta(description="Refuse the request unless the credential is for this tenant.")] | UnsetType
-    ) = msgspec.field(name=TENANT_HEADER, default=UNSET)
+    tenant: Annotated[Id, Meta(description=_TENANT_HELP)] | UnsetType = msgspec.field(name=TENANT_HEADER, default=UNSET)
 
 
 class KeyedOperatorHeaders(OperatorHeaders):
