@@ -359,3 +359,8 @@ def test_invalid_requests_are_refused(project: Project, monkeypatch: pytest.Monk
 def test_the_weight_zero_declines_cloudevents(project: Project, weight: str, is_accepted: bool):
     answer = project.get("events", accept=f"{CLOUDEVENTS}; charset=utf-8; q={weight}, application/json;q=0.01")
     assert answer.headers["content-type"] == (CLOUDEVENTS if is_accepted else "application/json")
+
+
+def test_only_the_start_of_an_accepted_item_is_a_media_type(project: Project):
+    for accept, expected in ((f"a/b, {CLOUDEVENTS}", CLOUDEVENTS), (f'*/*; a="{CLOUDEVENTS}"', "application/json")):
+        assert project.get("events", accept=accept).headers["content-type"] == expected

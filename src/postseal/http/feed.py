@@ -55,8 +55,8 @@ PartitionName = Annotated[
 ]
 Check = Annotated[str, Meta(pattern=r"^[0-9a-f]*\Z", max_length=32), doc("The check that came with the position.")]
 Reader = Annotated[Uuid | None, doc("The token of the claim. Required once the partition has been claimed.")]
-# The weight q=0 means "not acceptable" (RFC 9110, 12.4.2). Without the bound, the search takes quadratic time.
-_ACCEPTS_CLOUDEVENTS = re.compile(re.escape(CLOUDEVENTS) + r"(?![^,]{0,64};\s*q=0(?!\.0*[1-9]))", re.IGNORECASE)
+# The weight q=0 means "not acceptable" (RFC 9110, 12.4.2). Without the anchor, the search takes quadratic time.
+_ACCEPTS_CLOUDEVENTS = re.compile(rf"(?:^|,)\s*{re.escape(CLOUDEVENTS)}(?![^,]*;\s*q=0(?!\.0*[1-9]))", re.IGNORECASE)
 
 
 class PageQuery(Struct, frozen=True):
