@@ -6,6 +6,7 @@ or a delivery waits. Attributes hold verified names, ids and codes, and never a 
 
 # ruff: noqa: PLC0415 - OpenTelemetry is optional
 
+import io
 import logging
 import os
 import re
@@ -30,6 +31,7 @@ Kind = Literal["INTERNAL", "SERVER", "CLIENT", "PRODUCER", "CONSUMER"]
 Attribute = str | int | Sequence[str] | None
 
 _SAMPLED_TRACEPARENT: Final = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-[0-9a-f][13579bdf]")
+_NO_TRACES: Final = "No traces are exported"  # The documentation says to search the log for this text.
 _NO_SPAN: Final = nullcontext()
 _providers: Final[list["TracerProvider"]] = []  # One for each open `enabled` block. The last one is in use.
 
@@ -57,7 +59,7 @@ def _provider_from_environment(service_name: str) -> "TracerProvider | None":
         _warn("the protocol is not supported. Set OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf.")
         return None
     for name in ("opentelemetry.util.re", "opentelemetry.exporter.otlp.proto.http.trace_exporter"):
-        logging.getLogger(name).addFilter(_mask_arguments)
+        logging.getLogger(name).addFilter(_rewrite_message)
     try:
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
         from opentelemetry.sdk.resources import OTELResourceDetector, Resource
@@ -102,12 +104,19 @@ def _create_session() -> "Session | None":
                 _warn("the collector redirects. Set OTEL_EXPORTER_OTLP_ENDPOINT to its final URL.")
             return response
 
+    def discard_body(response: Response, **_options: object) -> None:
+        """Drop the body without reading it. The exporter needs only the status, and a body can be endless."""
+        if response.raw.length_remaining != 0:
+            response.close()
+            response.raw = io.BytesIO()
+
     (session := CollectorSession()).mount("https://", Adapter())
+    session.hooks["response"].append(discard_body)
     return session
 
 
-def _mask_arguments(record: logging.LogRecord) -> bool:
-    """Keep only the numbers and error types in a library's message. Its texts can quote the collector's token."""
+def _rewrite_message(record: logging.LogRecord) -> bool:
+    """Add advice to a library's message, and mask its text arguments, which can quote the collector's token."""
 
     def mask(value: object) -> object:
         if isinstance(value, BaseException):
@@ -115,11 +124,13 @@ def _mask_arguments(record: logging.LogRecord) -> bool:
         return value if isinstance(value, int | float | None) else "***"
 
     record.args = tuple(map(mask, record.args or ()))
+    if str(record.msg).startswith("Failed to export"):
+        record.msg = f"{_NO_TRACES}: check the collector and the OTEL_EXPORTER_OTLP_ variables. {record.msg}"
     return True
 
 
 def _warn(problem: str) -> None:
-    logging.getLogger("postseal.tracing").warning("No traces are exported: %s", problem)
+    logging.getLogger("postseal.tracing").warning("%s: %s", _NO_TRACES, problem)
 
 
 def _otlp_variable(name: str) -> str:

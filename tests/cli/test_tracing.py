@@ -205,6 +205,7 @@ def test_the_collectors_secrets_are_not_logged(monkeypatch: pytest.MonkeyPatch, 
     with tracing.enabled(), tracing.span("sync"):
         pass
     until(lambda: "Failed to export" in caplog.text)
+    assert "No traces are exported: check the collector" in caplog.text
     assert "Header format invalid" in caplog.text
     assert "hidden" not in caplog.text
 
@@ -229,3 +230,21 @@ def test_a_silent_collector_blocks_neither_spans_nor_the_exit():
         }
         # The SDK's own shutdown would take 30 seconds.
         assert subprocess.check_output([sys.executable, "-c", BUSY], env=environment, timeout=30) == b"True\n"
+
+
+@pytest.mark.parametrize("status", [200, 302])
+def test_a_device_neither_reads_nor_logs_a_collectors_response(status: int):
+    program = "from postseal.cli.own_device import Namespace, _configure_log; _configure_log(Namespace(follow=True))"
+    program += "\nfrom postseal import tracing; tracing.FLUSH_S = 600" + BUSY
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(DEADLINE_S)
+        endpoint = f"http://127.0.0.1:{server.getsockname()[1]}"
+        environment = os.environ | {"OTEL_EXPORTER_OTLP_ENDPOINT": endpoint, "OTEL_EXPORTER_OTLP_TIMEOUT": "600"}
+        with (
+            subprocess.Popen([sys.executable, "-c", program], env=environment, stderr=subprocess.PIPE) as device,
+            server.accept()[0] as connection,
+        ):
+            server.close()
+            with pytest.raises(ConnectionError):
+                connection.sendall(b"HTTP/1.1 %d X\r\nLocation: /\r\nhidden token\r\n\r\n" % status + bytes(2**25))
+            assert b"hidden" not in device.communicate(timeout=DEADLINE_S)[1]
