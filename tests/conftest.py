@@ -116,7 +116,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
         os.environ["SSL_CERT_FILE"] = os.devnull
         # A CI runner's own tracing settings would apply to every process under test.
-        for name in [name for name in os.environ if name.startswith("OTEL_")]:
+        for name in [name for name in os.environ if name.startswith(("OTEL_", "SUDO_"))]:
             del os.environ[name]
 
 

@@ -6,6 +6,7 @@ import re
 import socket
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
+from hashlib import sha256
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -674,3 +675,13 @@ def test_a_failed_bulk_change_advises_a_repeat(cli: Cli, monkeypatch: pytest.Mon
     assert detail in why
     assert "repeat the command to complete the change" in why
     assert "check the state" not in why
+
+
+def test_the_audit_log_names_the_credential_and_the_schema(cli: Cli, remote: Cli, tenant: str, tmp_path: Path) -> None:
+    schema = json.dumps(json.loads(cli("kind", "infer", "{}").out), separators=(",", ":"))
+    (tmp_path / "schema").write_text(schema)
+    kind = remote("kind", "put", tenant, tmp_path / "schema", "--json").document["kind"]
+    credentials = remote("credential", "list", tenant, "--json").document["items"]
+    [own] = [each["credentialId"] for each in credentials if each["role"] == "operator"]
+    [event] = remote("audit", "list", tenant, "--search", own, "--json").document["items"]
+    assert event["detail"] == {"kind": kind, "schemaSha256": sha256(schema.encode()).hexdigest(), "byCredential": own}

@@ -200,3 +200,10 @@ def test_serve_sweeps_unless_disabled(access: Access, device: Device) -> None:
     with started("serve", "--port", "0", **on(access)) as (_, out, _):
         assert out.next().startswith("postseal listens")
         until(lambda: count_payloads(access) == 0)
+
+
+def test_a_manual_sweep_is_audited_with_the_user_of_sudo(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SUDO_USER", "ada")
+    on_database("sweep", "--once")
+    [event] = json.loads(on_database("audit", "list", "--action", "sweep.start", "--json").out)["items"]
+    assert event["account"].endswith("/sudo:ada")

@@ -215,8 +215,8 @@ def test_update_changes_url_and_limit_but_keeps_the_secret(publisher: Publisher,
     assert refusal(answer) == (409, "conflict")
     details = [detail for _, _, action, detail in audit_log(publisher) if action == "destination.change"]
     assert details == [
-        {"destination": "bills", "newUrl": True, "maxPending": 1},
-        {"destination": "bills", "newUrl": False, "maxPending": 2},
+        {"destination": "bills", "newUrl": True, "maxPending": 1, "byCredential": ANY},
+        {"destination": "bills", "newUrl": False, "maxPending": 2, "byCredential": ANY},
     ]
 
 
@@ -564,7 +564,7 @@ def test_redrive_keeps_the_id_and_history_of_a_dead_letter(publisher: Publisher,
     assert (shown["state"], shown["attempt"], shown["attemptLimit"], len(shown["attempts"])) == ("pending", 8, 11, 8)
     assert refusal(publisher.post(redrive, {}, credential=operator)) == (404, "not_found")
     assert audit_log(publisher) == [
-        ("owner-1", "apollo", "dead-letter.redrive", {"delivery": identity, "budget": 3}),
+        ("owner-1", "apollo", "dead-letter.redrive", {"delivery": identity, "budget": 3, "byCredential": ANY}),
     ]
 
 

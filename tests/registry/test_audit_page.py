@@ -71,3 +71,16 @@ async def test_admin_role_can_only_append_to_and_read_the_audit_log(operator: Op
     for statement in ("UPDATE audit_events SET reason = NULL", "DELETE FROM audit_events", "TRUNCATE audit_events"):
         with pytest.raises(Exception, match="permission denied"):
             await operator.transact(Operator.execute, statement)
+
+
+@pytest.mark.usefixtures("ids")
+async def test_a_scan_ends_a_day_before_since(operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit, "MAX_SCANNED", 2)
+    pages = [await list_events(operator, EventQuery(since_ms=milliseconds(BASE + timedelta(days)))) for days in (1, 2)]
+    assert [page.next is None for page in pages] == [False, True]
+
+
+@pytest.mark.usefixtures("ids")
+async def test_a_search_finds_a_correlation_id(operator: Operator) -> None:
+    event = (await list_events(operator, EventQuery())).items[2]
+    assert (await list_events(operator, EventQuery(search=event.correlation_id))).items == [event]

@@ -2,6 +2,7 @@
 
 import os
 import pwd
+import re
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -42,12 +43,13 @@ class Session:
 
     @property
     def account(self) -> str:
-        """The operating system user, as named in the audit log."""
-        uid = os.geteuid()
+        """The operating system user, as named in the audit log: `os:USER`, or `os:USER/sudo:PERSON`."""
         try:
-            return f"os:{pwd.getpwuid(uid).pw_name}"
+            user = pwd.getpwuid(os.geteuid()).pw_name
         except KeyError:
-            return f"os:{uid}"
+            user = str(os.geteuid())
+        person = os.environ.get("SUDO_USER", user)
+        return f"os:{user}/sudo:{person}" if person != user and re.fullmatch("[ -~]{1,64}", person) else f"os:{user}"
 
     @contextmanager
     def access(self, *, migrates: bool = False, creates: bool = False, as_owner: bool = False) -> Generator[Access]:

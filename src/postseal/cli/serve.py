@@ -181,6 +181,7 @@ def sweep(
 ) -> None:
     """Delete expired payloads until stopped."""
     from postseal.delivery.sweep import Counts, composed_sweep, explain_suspension, running_sweep, survey
+    from postseal.registry.operation import Operator
 
     if once and dry_run:
         raise BadParameter("Use --once or --dry-run, not both.")
@@ -199,6 +200,8 @@ def sweep(
     logs.configure(settings.log_level)
 
     async def run_once(access: Access) -> Counts:
+        async with session.pool(access, Part.ADMIN) as admin:
+            await Operator(admin, settings, session.account).transact(Operator.audit, "sweep.start")
         async with composed_sweep(settings, access) as sweeper:
             if not sys.stderr.isatty():
                 return await sweeper.once()

@@ -30,6 +30,8 @@ from postseal.wire.envelope import MAX_INTEGER
 
 MAX_SCANNED = 10_000
 """The number of events that one request examines."""
+MAX_DISORDER_MS = 86_400_000
+"""A backward scan continues this far beyond `since`, because the database's clock may have been set back."""
 MAX_BIGINT = 2**63 - 1
 OUTCOMES = (*Outcome, "refused", "done")
 
@@ -62,7 +64,8 @@ class EventQuery(Request):
         Text | None, doc("Only this action, as the log names it: key.revoke, device.enrol, enqueue, …")
     ] = None
     search: Annotated[
-        Text | None, doc("Only events whose account, device, detail or event identity has this.", metavar="TEXT")
+        Text | None,
+        doc("Only events whose account, device, detail, event identity or correlation id has this.", metavar="TEXT"),
     ] = None
 
     def __post_init__(self) -> None:
@@ -120,7 +123,8 @@ FROM (
            AND (%(device)s::text IS NULL OR %(device)s IN (device, detail ->> 'device', detail ->> 'producer'))
            AND (%(action)s::text IS NULL OR action = %(action)s)
            AND (%(search)s::text IS NULL
-                OR strpos(concat_ws(' ', account, device, detail, encode(event_identity, 'hex')), %(search)s) > 0)
+                OR strpos(concat_ws(' ', account, device, detail, encode(event_identity, 'hex'), correlation_id),
+                          %(search)s) > 0)
            AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
     FROM {events} AND {bound}
     ORDER BY {order} LIMIT %(max_scanned)s
@@ -191,4 +195,6 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
     )
     events = [Event(*structs.astuple(row)[: len(Event.__struct_fields__)]) for row in rows if row.matches]
     has_more = rows and (len(rows) == request.limit or rows[-1].ordinal == MAX_SCANNED)
+    if has_more and not is_forward and request.since_ms is not None:
+        has_more = rows[-1].at_ms >= request.since_ms - MAX_DISORDER_MS
     return EventPage(events if is_forward else events[::-1], rows[-1].id if has_more else None)

@@ -174,7 +174,7 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
         total_bytes += estimate_bytes(schema)
     if total_bytes > MAX_TENANT_BYTES:
         raise AdminError(Reason.CONFLICT, "the tenant's kinds would need too much memory: remove or simplify one")
-    await operator.audit("kind.put", kind=name)
+    await operator.audit("kind.put", kind=name, schemaSha256=hashlib.sha256(text.encode()).hexdigest())
     return rows[0]
 
 

@@ -491,7 +491,7 @@ class Operator:
 
     async def audit(self, action: str, /, project: str | None = None, **detail: Any) -> None:
         """Write an audit event in the current transaction. `detail` must not contain secrets."""
-        tenant, account = self.tenant_filter, self.account
+        tenant, account, detail = self.tenant_filter, self.account, self._name_credential(detail)
         await record_event(
             self.connection, tenant=tenant, project=project, account=account, action=action, detail=detail
         )
@@ -499,9 +499,14 @@ class Operator:
 
     async def audit_each(self, action: str, events: Sequence[tuple[str, Mapping[str, Any]]]) -> None:
         """Like `audit`, for pairs of project and detail. The events share one statement and one correlation id."""
+        events = [(project, self._name_credential(detail)) for project, detail in events]
         values = (self.tenant, self.account, action, UUID(bytes=new_correlation_id()), json.dumps(events))
         await self.connection.execute(INSERT_EVENTS, values)
         self.audited.append(action)
+
+    def _name_credential(self, detail: Mapping[str, Any]) -> dict[str, Any]:
+        """Add the acting credential to an audit event's detail, because several credentials can share an account."""
+        return {**detail, "byCredential": self.credential_id} if self.credential_uuid else dict(detail)
 
     async def covers_tenant(self) -> bool:
         """Whether the operator has every project of the tenant."""
