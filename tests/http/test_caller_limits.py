@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,8 +18,9 @@ from feed_project import Project
 from posting import DELIVERIES, Publisher, delivery, new_publisher, signing_site
 from raw_http import Answer, get, post, request
 from served import Site, running_site
+from test_pulls import CLAIM, Puller
 
-from fleet import as_owner, enrol, signed
+from fleet import as_owner, enrol, issue, signed
 from outgoing import decision
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, Database
@@ -68,9 +70,9 @@ class Broadcaster(NamedTuple):
     path: str
     credential: str
 
-    def send(self, key: str, devices: int = 100) -> Answer:
-        """Broadcast 10 KB to each device."""
-        data = {"kind": "jobs.run", "script": "x" * 10_000}
+    def send(self, key: str, devices: int = 100, characters: int = 10_000) -> Answer:
+        """Broadcast a script."""
+        data = {"kind": "jobs.run", "script": "x" * characters}
         body = {"kind": "jobs.run", "data": data, "devices": [f"d{number}" for number in range(devices)]}
         fields = {"idempotencyKey": key} if "admin" in self.path else {}
         return self.publisher.post(self.path, body | fields, credential=self.credential, idempotency_key=key)
@@ -274,6 +276,18 @@ def test_a_subscription_read_is_not_refused_for_its_own_cost(site: Site) -> None
     assert [project.get("subscriptions/billing/events").status for _ in range(2)] == [200, 429]
 
 
+def test_a_refused_subscription_pays_for_its_partitions(site: Site) -> None:
+    project = Project.create(site)
+    assert [project.call(partitions=64, **{"from": 9}).status for _ in range(2)] == [409, 429]
+
+
+def test_a_claim_pays_for_the_projects_that_it_searches(publisher: Publisher) -> None:
+    device = enrol(publisher.site.access, "d1", tenant=publisher.tenant)
+    token = issue(publisher.site.access, publisher.tenant, "d1", [f"p{number}" for number in range(500)])
+    puller = Puller(publisher, replace(device, token=token), publisher.also("d1", mode="pull"))
+    assert [puller.ask(CLAIM, claim).status for claim in ({"only": ["p1"]}, {}, {})] == [200, 200, 429]
+
+
 def test_a_poll_of_a_command_does_not_parse_its_payload(publisher: Publisher) -> None:
     """Regression: 100 long polls of large commands took most of a database core."""
     publisher.also("pump", mode="pull")
@@ -394,13 +408,18 @@ def test_new_credentials_share_the_debt_of_broadcasts_of_a_similar_size(
     broadcaster: Broadcaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A tiny broadcast is exempt. Otherwise one project's sender could stop all broadcasts of its tenant."""
-    monkeypatch.setattr(authentication, "UNSHARED_COPY_PERMITS", 10)
+    monkeypatch.setattr(authentication, "UNSHARED_COPY_BYTES", 40_000)
     role = "operator" if "admin" in broadcaster.path else "sender"
     statuses = [
         broadcaster._replace(credential=broadcaster.publisher.credential(role)).send(str(uuid4()), devices).status
         for devices in (100, 100, 30, 30, 30, 1)
     ]
     assert statuses == [202, 429, 202, 202, 429, 202]
+
+
+def test_a_tiny_copy_costs_a_whole_permit(broadcaster: Broadcaster) -> None:
+    answers = [broadcaster.send(key, devices=60, characters=1) for key in "abc"]
+    assert [answer.status for answer in answers] == [202, 202, 429]
 
 
 def test_unknown_names_cost_no_copies(broadcaster: Broadcaster) -> None:

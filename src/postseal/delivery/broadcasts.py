@@ -23,7 +23,6 @@ from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
 from postseal.errors import Reason, Refused, Unavailable
-from postseal.registry.authentication import BYTES_PER_PERMIT
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     ROWS_PER_PERMIT,
@@ -119,12 +118,12 @@ async def accept(
     account: str,
     on_begin: Callable[[], None] = lambda: None,
     charge: Callable[[float], None] = lambda _permits: None,
-    charge_copies: Callable[[int], Callable[[], None]] = lambda _permits: lambda: None,
+    charge_copies: Callable[[int, int], Callable[[], None]] = lambda _copies, _bytes: lambda: None,
 ) -> AcceptedBroadcast:
     """Store a command for `devices`. None means all current devices of the project. `request` has no destination.
 
     `on_begin` runs after the wait for a connection, and may refuse the call. `charge` gets the cost before the commit.
-    `charge_copies` gets the cost of a signed copy for each device. See `Authenticator.charge_copies`.
+    `charge_copies` gets the number of signed copies, and the size of each. See `Authenticator.charge_copies`.
     Raises Refused and Unavailable. Repeating a call returns the original broadcast.
     """
     outbox.gate.require_open()
@@ -167,7 +166,7 @@ async def accept(
         if unfinished >= MAX_UNFINISHED:
             problem = f"{unfinished} broadcasts are still being signed: retry later, and check the worker"
             raise Unavailable(problem, is_excess=True)
-        charge_copies(0)  # Refuse a caller in debt before a row is written for each device.
+        charge_copies(0, 0)  # Refuse a caller in debt before a row is written for each device.
         await outbox.check_broadcast(connection, tenant, project, request)
         targets = await connection.execute(INSERT_TARGETS, values | {"number": number})
         [(count, unknown, unknown_count)] = await targets.fetchall()
@@ -178,7 +177,7 @@ async def accept(
         await record_event(
             connection, tenant=tenant, project=project, account=account, action="broadcast.send", detail=detail
         )
-        refunds.append(charge_copies((count - unknown_count) * len(data) // BYTES_PER_PERMIT))
+        refunds.append(charge_copies(count - unknown_count, len(data)))
         return AcceptedBroadcast(broadcast, key, count, unknown, new=True)
 
     try:

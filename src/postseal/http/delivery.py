@@ -49,7 +49,7 @@ from postseal.http.routing import (
 )
 from postseal.limits import share_of
 from postseal.registry.authentication import BYTES_PER_PERMIT, CALL_PERMITS, Role, VerifiedIdentity, caller_key
-from postseal.registry.operation import Id, Uuid, milliseconds
+from postseal.registry.operation import ROWS_PER_PERMIT, Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
 from postseal.wire.envelope import (
@@ -594,6 +594,7 @@ class PullEndpoints:
             return ClaimedDeliveries(
                 [], self._lease_s, destinations.disabled, [OmittedDelivery(*row) for row in renewed]
             )
+        self._authenticator.charge_caller(caller, len(caller.projects - skip) // ROWS_PER_PERMIT)
         leases = await self._queue.claim(caller, number, limit=claim.limit, wait_s=claim.wait, skip=skip, token=token)
         if claim.wait:  # The destinations, the credential and the key may have changed during the wait.
             try:

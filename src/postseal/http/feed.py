@@ -184,6 +184,7 @@ class FeedEndpoints:
     async def put_subscription(self, request: ApiRequest[Nothing, SubscriptionSettings]) -> Response:
         """Create a subscription, unless it exists with the same settings."""
         feed, name, account = _feed(request), request.path["subscription"], request.caller.account
+        self._service.authenticator.charge_caller(request.caller, request.body.partitions - 1)  # Each is a row.
         ensure = partial(subscriptions.ensure, feed=feed, name=name, settings=request.body, account=account)
         subscription, is_new = await self._transact(request, ensure)
         return json_response(subscription, 201 if is_new else 200)

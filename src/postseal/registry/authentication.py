@@ -61,10 +61,10 @@ BYTES_PER_PERMIT = 4096
 """Bytes of request or response body that cost one more permit."""
 CPU_S_PER_PERMIT = 0.000_125
 """Processor time that costs one permit."""
-UNSHARED_COPY_PERMITS = 256
-"""A broadcast up to this cost never waits for other callers. Its copies would fit into one request of 1 MiB."""
+UNSHARED_COPY_BYTES = 2**20
+"""A broadcast never waits for other callers if all its copies would fit into one request of this size."""
 OPERATOR_LIMITED = "too many requests: an operator's requests also count by their duration, so send fewer at once"
-COPIES_LIMITED = "the tenant's earlier broadcasts had too much data in total: retry later. Other calls still work"
+COPIES_LIMITED = "earlier broadcasts had too many devices or too much data: retry later. Other calls still work"
 
 
 class Role(StrEnum):
@@ -194,17 +194,18 @@ class Authenticator:
             detail = OPERATOR_LIMITED if caller.role is Role.OPERATOR else ""
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id(), detail)
 
-    def charge_copies(self, caller: VerifiedIdentity, permits: int) -> Callable[[], None]:
+    def charge_copies(self, caller: VerifiedIdentity, copies: int, size_bytes: int) -> Callable[[], None]:
         """Charge for a broadcast's copies, and return a function that refunds them. Raises RateLimited in debt.
 
         The debt has no cap, so it has its own buckets. The caller can still follow and cancel its broadcasts.
         The tenant pays too, because an operator can create credentials. The tenant has one bucket for small broadcasts
         and one for large ones, so that a small broadcast never waits for another caller's large debt.
-        Up to UNSHARED_COPY_PERMITS, only the caller pays, as it does for single commands.
+        Up to UNSHARED_COPY_BYTES, only the caller pays, as it does for single commands.
         """
+        permits = copies * max(size_bytes, BYTES_PER_PERMIT) // BYTES_PER_PERMIT
         size = "large" if permits > self._copies.rate.burst else "small"
         keys = [caller_key(caller)]
-        if permits > UNSHARED_COPY_PERMITS:
+        if copies * size_bytes > UNSHARED_COPY_BYTES:
             keys.append(f"{caller.tenant}/{size}")
         for key in keys:
             if not (quota := self._copies.take(key, 0)).granted:

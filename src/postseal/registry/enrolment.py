@@ -112,10 +112,10 @@ WITH created AS (
 INSERT INTO presence (tenant, device, project) SELECT * FROM created
 """
 # An existing destination with the device's name is left alone. A deleted one is revived to continue its sequence.
-INSERT_DESTINATION: LiteralString = """
+INSERT_DESTINATIONS: LiteralString = """
 WITH created AS (
     INSERT INTO destinations AS d (tenant, project, destination, mode, unordered, max_pending)
-    VALUES (%s, %s, %s, 'pull', false, %s)
+    SELECT %s, unnest(%s::text[]), %s, 'pull', false, %s
     ON CONFLICT (tenant, project, destination) DO UPDATE
     SET mode = 'pull', url = NULL, unordered = false, max_pending = excluded.max_pending,
         created_at = clock_timestamp(), disabled_at = NULL, disabled_reason = NULL
@@ -215,8 +215,7 @@ async def _register(
     elif await keys.count(connection, tenant, device) > MAX_KEYS:
         _refuse()
     await connection.execute(INSERT_STREAMS, (tenant, device, invitation.projects))
-    for project in invitation.projects:
-        await connection.execute(INSERT_DESTINATION, (tenant, project, device, max_pending))
+    await connection.execute(INSERT_DESTINATIONS, (tenant, sorted(set(invitation.projects)), device, max_pending))
 
 
 async def _check_repeat(connection: Connection, invitation: Invitation, keyid: str, proof_hash: bytes) -> None:

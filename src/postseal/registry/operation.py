@@ -336,7 +336,7 @@ class Operator:
         """Receives the duration of each transaction's work, even if it failed."""
         self.charge: Callable[[float], None] = lambda _permits: None
         """Charges the caller's rate limit. Call it before the commit, because the caller may disconnect at any time."""
-        self.charge_copies: Callable[[int], Callable[[], None]] = lambda _permits: lambda: None
+        self.charge_copies: Callable[[int, int], Callable[[], None]] = lambda _copies, _bytes: lambda: None
         """Charges the caller for a broadcast. See `Authenticator.charge_copies`."""
         self.require_no_debt: Callable[[], None] = lambda: None
         """Raises RateLimited if the caller's other calls have overdrawn its permits while this call waited."""
