@@ -98,13 +98,15 @@ def intent(
     """Create an intent with a new delivery id. `data` is the payload data, including `kind`. It is copied.
 
     Repeating `idempotency_key` with the same content sends nothing new. Raises ValueError if the key is malformed, if
-    `data` cannot be encoded as JSON, or if `expires_at` has no time zone or is not between 1970 and 2100-01-01.
+    `data` lacks `kind` or is not JSON, or if `expires_at` has no time zone or is not between 1970 and 2100-01-01.
     """
     key = cast("object", idempotency_key)  # Applications also pass a number or a UUID.
     if key is None or not re.fullmatch("[A-Za-z0-9._:-]{1,128}", str(key)):
         raise ValueError("idempotency_key needs 1 to 128 characters of A-Z a-z 0-9 . _ : - (hash any other text)")
-    if expires_at is not None and expires_at.tzinfo is None:
-        raise ValueError("expires_at needs a time zone")
+    if not (isinstance(cast("object", data), Mapping) and "kind" in data):
+        raise ValueError("data must be a dict that includes `kind`")
+    if expires_at is not None and getattr(expires_at, "tzinfo", None) is None:
+        raise ValueError("expires_at must be a datetime with a time zone")
     if expires_at is not None and not 0 <= expires_at.timestamp() <= _LATEST_EXPIRY_S:
         raise ValueError("expires_at must be between 1970 and 2100-01-01: omit it if the delivery should not expire")
     copied = json.loads(_json(data))  # The caller may reuse its dict before it inserts this intent.

@@ -33,6 +33,7 @@ from postseal.delivery.destinations import (
 from postseal.delivery.intents import IntentFilter, cancel_all_intents, list_intents
 from postseal.delivery.pending import PendingDeliveries, cancel_all, send_all_now
 from postseal.errors import AdminError, DatabaseBusy, TenantFenced
+from postseal.recovery.verify import verify
 from postseal.registry.operation import Operation, document_of
 from postseal.rules.delivery import Code, Verdict
 from until import until, until_async, waits_for_lock
@@ -357,3 +358,9 @@ def test_a_fenced_or_capped_project_is_not_called_done(
         with pytest.raises(DatabaseBusy, match=r"in acme/apollo\. Other projects may be unfinished too"):
             run_operation(access, redrive_all, RedriveAll(), None)
         owner.execute("DROP FUNCTION pg_temp.fail CASCADE; DROP SEQUENCE timeouts")
+
+
+def test_cancelling_mistyped_intents_leaves_a_database_that_can_be_restored(access: Access):
+    insert_intent(access, tenant="acm", project="apolo")
+    assert run_operation(access, cancel_all_intents, IntentFilter(), None).cancelled == 1
+    assert asyncio.run(verify(access)).holds

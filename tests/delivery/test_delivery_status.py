@@ -280,6 +280,7 @@ def test_intents_are_listed_oldest_first(access: Access):
     ]
     assert run_operation(access, list_intents, IntentQuery("apollo", code="expired")).items == found[1:]
     assert run_operation(access, list_intents, IntentQuery("apollo", limit=1)).items == found[:1]
+    assert run_operation(access, list_intents, IntentQuery(idempotency_key=found[1].idempotency_key)).items == found[1:]
     assert run_operation(access, list_intents, IntentQuery("apollo"), "other").items == []
 
 

@@ -19,6 +19,7 @@ from postseal.delivery.pending import (
 from postseal.errors import AdminError
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import EnqueueCode
+from postseal.wire.payload import IdempotencyKey
 
 INTENT: LiteralString = """
 SELECT i.tenant, i.delivery, i.project, i.destination, i.idempotency_key, i.created_at, i.expires_at,
@@ -60,6 +61,7 @@ class IntentQuery(IntentFilter):
 
     limit: Limit = DEFAULT_LIMIT
     after: Annotated[Cursor | None, doc("The `next` of the previous page.", metavar="NEXT")] = None
+    idempotency_key: Annotated[IdempotencyKey | None, doc("Only this idempotency key.", metavar="KEY")] = None
 
 
 class IntentList(Result):
@@ -95,6 +97,7 @@ _CHOSEN: LiteralString = """
 LIST_INTENTS: LiteralString = """
 SELECT * FROM (SELECT *, (extract(epoch FROM created_at) * 1000000)::bigint AS created_us FROM ({chosen}) AS i) AS i
 WHERE tenant <> ALL (%(fenced)s::text[])
+  AND (%(idempotency_key)s::text IS NULL OR idempotency_key = %(idempotency_key)s)
   AND (%(after_us)s::bigint IS NULL OR (created_us, delivery) > (%(after_us)s, %(after_id)s::uuid))
 ORDER BY created_at, delivery LIMIT %(limit)s
 """.replace("{chosen}", INTENT + _CHOSEN)

@@ -87,13 +87,15 @@ _ADVANCE: LiteralString = "%1$L, setval(%1$L, greatest(nextval(%1$L), used) + 10
 ADVANCE_SEQUENCES: LiteralString = f"{_COLUMNS} SELECT {_SEQUENCES_BEHIND.replace('{result}', _ADVANCE)}"
 """Builds a statement that repairs every `numbers_behind`. That statement returns each sequence and its new value."""
 # A refusal's audit event may name an unknown tenant or project, because a custom verifier can return any name.
+# The same applies to the cancellation of an intent that the database's owner has mistyped.
+_HAS_CHECKED_NAMES: LiteralString = "outcome <> 'refused' AND action <> 'intent.cancel'"
 CATALOGUE_CHECKS: LiteralString = f"""{_COLUMNS}
 SELECT 'id sequences', {_SEQUENCES_BEHIND.replace("{result}", _NUMBERS_BEHIND)}
 UNION ALL
 SELECT 'tenants', string_agg(format($$
     SELECT 'reference_broken', tenant, NULL, NULL, NULL, NULL, concat(%1$L, ' refers to an unknown tenant')
     FROM (SELECT tenant FROM %1$I %2$s EXCEPT SELECT tenant FROM tenants) AS t
-$$, relname, CASE relname WHEN 'audit_events' THEN $$WHERE outcome <> 'refused'$$ END), 'UNION ALL')
+$$, relname, CASE relname WHEN 'audit_events' THEN $$WHERE {_HAS_CHECKED_NAMES}$$ END), 'UNION ALL')
 FROM columns WHERE attname = 'tenant' AND attnotnull AND relname NOT IN ('intents', 'nonces')
 """  # noqa: S608 - constants
 
@@ -139,9 +141,9 @@ FROM (
     SELECT tenant, unnest(projects), format('login %s', login) FROM enqueue_logins
     UNION ALL
     SELECT DISTINCT tenant, project, 'an audit event' FROM audit_events
-    WHERE project IS NOT NULL AND outcome <> 'refused'
+    WHERE project IS NOT NULL AND {has_checked_names}
 ) AS n LEFT JOIN projects p USING (tenant, project) WHERE p.project IS NULL
-"""
+""".replace("{has_checked_names}", _HAS_CHECKED_NAMES)
 
 # Computes the same value as `ed25519.thumbprint`.
 CHECKS["key ids"] = """

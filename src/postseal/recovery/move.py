@@ -53,7 +53,10 @@ REPEAT_CHANGES = (
     "Activation serves the copy at once, without the legal holds, revocations and cancellations that came later. "
     "So stop the target's service first, and follow the checklist in docs/recovery.md."
 )
-END_IT = "End it, then try again. Use pg_terminate_backend for a session, and ROLLBACK PREPARED otherwise."
+END_IT = (
+    "End it, then try again. Use pg_terminate_backend for a session. "
+    "Leave a prepared transaction to its transaction manager, which may have decided to commit it."
+)
 STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. " + END_IT
 STILL_PAUSED = "The tenant is paused, but {} is still open. " + END_IT
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")

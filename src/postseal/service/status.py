@@ -146,9 +146,14 @@ FROM (SELECT tenant, stream, highest, disabled_at FROM destinations LIMIT %(limi
 JOIN destination_health h USING (tenant, stream)
 """.replace("{failing}", FAILING)
 
-# An abandoned intent has no age, because it would hide every later stall.
+# An abandoned intent has no age, because it would hide every later stall. Abandoned intents can also fill the
+# sample, so new and blocked intents are sampled again through their partial indexes.
 READ_INTENTS: LiteralString = """
-SELECT count(*) AS intents, coalesce(extract(epoch FROM clock_timestamp() - min(created_at)), 0)::float8 AS intent_age_s
+SELECT count(*) AS intents, coalesce(extract(epoch FROM clock_timestamp() - least(
+    min(created_at),
+    (SELECT min(created_at) FROM (SELECT created_at FROM intents WHERE code IS NULL LIMIT %(limit)s) AS fresh),
+    (SELECT min(created_at) FROM (SELECT created_at FROM intents WHERE {is_blocking} LIMIT %(limit)s) AS blocked)
+)), 0)::float8 AS intent_age_s
 FROM (
     (SELECT CASE WHEN isfinite(due_at) OR {is_blocking} THEN created_at END AS created_at FROM intents LIMIT %(limit)s)
     UNION ALL

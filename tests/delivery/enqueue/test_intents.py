@@ -294,6 +294,12 @@ def test_insert_does_not_wait_for_a_locked_destination(application: Application,
     assert len(stored(application)) == 1
 
 
+@pytest.mark.parametrize(("name", "value"), [("data", '{"kind":"x"}'), ("data", {"a": 1}), ("expires_at", 60)])
+def test_a_common_mistake_names_its_argument(name: str, value: object) -> None:
+    with pytest.raises(ValueError, match=f"{name} must be a"):
+        new_intent(**{name: value})
+
+
 def test_expiry_needs_a_time_zone() -> None:
     with pytest.raises(ValueError, match="zone"):
         intent("acme", "apollo", "orders", decision(), "key:00000001", expires_at=datetime(2030, 1, 1))  # noqa: DTZ001

@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 from worker_process import make_key
 
 from fleet import as_owner
+from outgoing import insert_intent
 from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Database
 from postseal.delivery.push.http import Sender
@@ -218,3 +219,13 @@ async def test_a_worker_without_connections_is_reported_but_the_process_stays_re
                 await until_async(lambda: any("too many connections" in str(line.get("why")) for line in logs))
         await service.readiness.require()
     assert delivery.worker.totals.delivered == 0
+
+
+@pytest.mark.parametrize("code", [None, "destination_full"])
+async def test_abandoned_intents_hide_no_stall(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, code: str | None
+):
+    monkeypatch.setattr("postseal.service.status.MAX_INTENTS", 1)
+    insert_intent(access, code="expired", due_at="infinity")
+    insert_intent(access, code=code, created_at="2020-01-01Z")
+    assert (await database.transact(read_outbound_backlog, tenant=None))["intent_age_s"] >= 3600
