@@ -45,6 +45,18 @@ def test_a_device_is_not_silent_in_a_project_that_it_has_left(on_database: Cli, 
     assert on_database("device", "list", "acme", "--status", "silent", "--json").document["items"] == []
 
 
+def test_the_list_shows_all_current_projects_or_none(on_database: Cli, access: Access):
+    """Regression: under a filter, a shared device looked as if it could be retired with its project."""
+    enrol(access, "d1")
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO projects (tenant, project) VALUES ('acme', 'zeus')")
+        owner.execute("INSERT INTO streams (tenant, project, producer) VALUES ('acme', 'zeus', 'd1')")
+        assert "projects" not in on_database("device", "list", "acme", "--project", "apollo").text
+        assert on_database("device", "list", "acme").text.split()[-1] == "apollo,zeus"
+        owner.execute("UPDATE devices SET left_projects = '{apollo}'")
+    assert on_database("device", "list", "acme").text.split()[-1] == "zeus"
+
+
 @pytest.mark.usefixtures("troubled")
 def test_serve_pushes_an_alert_and_the_command_line_lists_it(
     on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -404,7 +404,7 @@ def migrate(
         advice.append(
             f"The deployment key is now {key_file}. Copy it to the other machines, restart every postseal process, "
             "then run `postseal destination rotate-secret` for each push destination "
-            "and `postseal webhook rotate-secret` for each webhook."
+            "and `postseal webhook rotate-secret` for each webhook. Give the receivers their new secrets."
         )
     with output_errors(" ".join(["The migration succeeded.", *advice])):
         if session.as_json:

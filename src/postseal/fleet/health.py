@@ -345,12 +345,18 @@ COLUMNS: Final = {
 
 
 def _table(page: Document) -> Table:
-    return Table([{header: row[name] for header, name in COLUMNS.items()} for row in page["items"]], list(COLUMNS))
+    rows = [
+        {header: device[name] for header, name in COLUMNS.items()}
+        | {"projects": [each for each in device["projects"] if each not in device["leftProjects"]]}
+        for device in page["items"]
+    ]
+    # With a filter, the column would suggest that no device has another project.
+    return Table(rows, [header for header in COLUMNS if not (header == "projects" and page.get("project"))])
 
 
 @operation("GET", "/v1/admin/devices", checks_projects=True, command="device list TENANT", show=_table)
 async def list_devices(operator: Operator, request: DeviceQuery) -> DeviceList:
-    """List devices with their status, including retired ones."""
+    """List devices with their status, including retired ones. A project filter hides a device's other projects."""
     scope = await open_scope(operator, request.project)
     values = {"scope": scope, "after": request.after or "", "with_retired": request.status in (None, "retired")}
     found: list[str] = []

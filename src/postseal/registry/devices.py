@@ -259,10 +259,10 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
     if request.adds_key:
         operator.warnings.add(
-            "this invitation revokes no old keys or credentials. If you replace the hardware, first run"
+            "the device's old keys and credentials stay valid. If you replace the hardware, first run"
             " `postseal key revoke` and `postseal credential revoke`, so that the old hardware cannot take commands."
-            " If the invitation changes the device's projects, the old keys and credentials expire after"
-            " `rotation_overlap_hours`"
+            " If the invitation changes the device's projects, the old keys and credentials expire"
+            f" {operator.settings.rotation_overlap_hours:g} hours after the enrolment"
         )
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 

@@ -32,7 +32,7 @@ KEY_BYTES = 32
 RESTORE_KEY = (
     "Restore the original file. If it is lost, run `postseal migrate --new-deployment-key`, "
     "then `postseal destination rotate-secret` for each push destination "
-    "and `postseal webhook rotate-secret` for each webhook."
+    "and `postseal webhook rotate-secret` for each webhook. Give the receivers their new secrets."
 )
 _FORMAT_VERSION = b"\x01"
 PROBE = b'{"probe":true}'
