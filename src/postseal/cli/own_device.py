@@ -90,11 +90,7 @@ def run(words: Sequence[str]) -> None:
         stdout.reconfigure(encoding="utf-8")  # A pipe would use the system's code page.
     if os.getpid() == 1:  # Linux ignores the signals for which a container's first process has no handler.
         signal.signal(signal.SIGTERM, _exit_now)
-    try:
-        args = parser().parse_args(words)
-    finally:
-        if sys.stdout:
-            sys.stdout.flush()  # argparse does not flush its help, so a write error would appear only at exit.
+    args = _parse_arguments(words)
     _configure_log(args)
     try:
         # Tracing starts first, because the home's owner may have no access to its libraries.
@@ -112,6 +108,14 @@ def run(words: Sequence[str]) -> None:
         sys.exit(128 + signal.SIGINT)
     except BrokenPipeError:
         sys.exit(1)
+
+
+def _parse_arguments(words: Sequence[str]) -> Namespace:
+    try:
+        return parser().parse_args(words)
+    finally:
+        if sys.stdout:
+            sys.stdout.flush()  # argparse does not flush its help, so a write error would appear only at exit.
 
 
 def _warn_of_default_home(args: Namespace) -> None:
