@@ -73,6 +73,16 @@ def test_unenrolled_home_is_reported_and_no_file_is_created(tmp_path: Path):
     assert not (tmp_path / "home").exists()
 
 
+def test_an_open_device_does_not_undo_an_upgrade_by_another_process(home: Path):
+    with Device(home) as device, closing(sqlite3.connect(home / "device.db")) as other:
+        device.status()
+        other.executescript("CREATE TABLE later (a); PRAGMA user_version = 99")
+        for write in (device._store.require_writable, lambda: device.send("acme.line", {})):
+            with pytest.raises(HomeUnusable, match="another release"):
+                write()
+        assert other.execute("PRAGMA user_version").fetchone() == (99,)
+
+
 def test_database_of_another_program_or_release_is_not_modified(home: Path):
     database = home / "device.db"
     with closing(sqlite3.connect(database)) as other:

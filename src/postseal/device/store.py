@@ -337,7 +337,10 @@ class Store:
                 raise database_error(self._file, sqlite3.SQLITE_IOERR)
 
     def _verify(self, connection: sqlite3.Connection, *, rereads: bool = False) -> None:
-        """Raise Damaged or HomeReplaced."""
+        """Raise Damaged or HomeReplaced, or HomeUnusable if another process has upgraded the database."""
+        [[version]] = connection.execute("PRAGMA user_version")
+        if version != VERSION and not has_our_schema(connection):
+            raise self._other_release(version)
         rows = self._checksum.verify(connection, rereads=rereads)
         owner = Owner.from_row(rows[0]) if rows else None
         require_same_device(self._folder, owner)
@@ -651,13 +654,16 @@ class Store:
             self._disconnect()
             if application_id != APPLICATION_ID:
                 raise HomeUnusable(f"{self._file} is not a device database", "Move it away.")
-            problem = f"{self._file} belongs to another release of postseal (version {version}, not {VERSION})"
-            raise HomeUnusable(problem, "Use that release, or another home.")
+            raise self._other_release(version)
         if snapshot is not None and contradicts(self._connection, snapshot):
             raise Damaged
         self._wal_inode, self._wal_index_inode = file_inode(self._wal), file_inode(self._wal_index)
         self._must_keep_wal = False
         return self._connection
+
+    def _other_release(self, version: int) -> HomeUnusable:
+        problem = f"{self._file} belongs to another release of postseal (version {version}, not {VERSION})"
+        return HomeUnusable(problem, "Use that release, or another home.")
 
     def _connect_without_wal_index(self, *, is_immutable: bool) -> sqlite3.Connection:
         """Connect on a full or read-only disk, for one transaction: this either blocks or ignores other processes."""
