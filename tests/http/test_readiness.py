@@ -181,6 +181,12 @@ def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -
         assert not fault(site)
 
 
+def test_an_older_schema_fails_readiness(site: Site) -> None:
+    with as_owner(site.access) as owner:
+        owner.execute("DELETE FROM schema_migrations WHERE version = (SELECT max(version) FROM schema_migrations)")
+    assert "run `postseal migrate`" in fault(site)
+
+
 SCHEMA_CHANGES = [
     ("ALTER TABLE queue SET UNLOGGED", "ALTER TABLE queue SET LOGGED", "`ALTER TABLE postseal.queue SET LOGGED`"),
     (

@@ -51,6 +51,7 @@ WHERE n.nspname = '{marker}' AND (
 """.replace("{marker}", RESTORE_MARKER)
 FIND_HIDDEN_VERSION: LiteralString = "SELECT WHERE row_security_active(to_regclass('postseal.schema_migrations'))"
 ALLOW_TEMP_FILES: LiteralString = "ALTER ROLE {} SET temp_file_limit = -1"
+SCHEMA_OLDER = "the database's schema is older than this release: run `postseal migrate`"
 RESTORE_UNFINISHED = (
     "A restore into this database has not finished. Repeat `postseal restore`, unless it is still running. "
     f"To abandon the restore, run `DROP SCHEMA {RESTORE_MARKER}` as the database's owner."
@@ -117,7 +118,7 @@ def require_current_schema(connection: psycopg.Connection, prefix: str) -> None:
     if connection.execute(FIND_RESTORE_MARKER).rowcount:
         raise StartupError(RESTORE_UNFINISHED)
     if pending(connection, prefix):
-        raise StartupError("the database's schema is older than this release: run `postseal migrate`")
+        raise StartupError(SCHEMA_OLDER)
 
 
 def _require_utf8(connection: psycopg.Connection) -> None:
@@ -597,10 +598,10 @@ async def find_unsafe_tables(connection: Connection) -> list[str]:
     return problems
 
 
-async def has_current_schema(connection: Connection) -> bool:
-    """False during an upgrade. The newer schema may have other tables, keys and grants than this release lists."""
+async def count_pending(connection: Connection) -> int:
+    """Count unapplied migrations. A negative number means a newer schema, which may have other keys and grants."""
     [[version]] = await (await connection.execute("SELECT max(version) FROM schema_migrations")).fetchall()
-    return version == len(migrations())
+    return len(migrations()) - (version or 0)
 
 
 async def compare_grants(connection: Connection) -> list[str]:
@@ -690,7 +691,7 @@ async def find_durability_problem(connection: Connection) -> str | None:
     if off:
         return NOT_DURABLE.format(off)
     problems = await find_unsafe_tables(connection)
-    return problems[0] if problems and await has_current_schema(connection) else None
+    return problems[0] if problems and await count_pending(connection) == 0 else None
 
 
 # Returns a row if a standby is connected. Unprivileged roles cannot see `sync_state`, so this reads the settings,

@@ -20,9 +20,10 @@ from postseal.database.migrate import (
     FIND_RESTORE_MARKER,
     MISSING_GRANT,
     RESTORE_UNFINISHED,
+    SCHEMA_OLDER,
     compare_grants,
+    count_pending,
     find_wrong_owner,
-    has_current_schema,
 )
 from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
@@ -604,7 +605,9 @@ async def _probe_grants(connection: Connection) -> None:
         raise Unavailable(RESTORE_UNFINISHED)
     if problem := await find_wrong_owner(connection):
         raise Unavailable(problem)
-    if await has_current_schema(connection) and any(MISSING_GRANT in each for each in await compare_grants(connection)):
+    if (pending := await count_pending(connection)) > 0:  # A child process has restarted after an upgrade in place.
+        raise Unavailable(SCHEMA_OLDER)
+    if pending == 0 and any(MISSING_GRANT in each for each in await compare_grants(connection)):
         advice = "`postseal verify` shows which, and `postseal migrate` restores privileges"
         raise Unavailable(f"a table or a privilege is missing in the database: {advice}")
 
