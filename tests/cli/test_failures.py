@@ -500,3 +500,8 @@ def test_a_data_directory_that_cannot_be_examined_stops_the_command(
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", "postgresql://127.0.0.1:1/d")
     (tmp_path / "data").symlink_to("x" * 300)  # Unlike a missing permission, this error also applies to root.
     assert "File name too long" in cli("tenant", "delete", "acme", "--reason", "moved", "--data-dir", tmp_path).why
+
+
+def test_a_move_says_that_an_error_is_in_the_target(on_database: Cli, tmp_path: Path) -> None:
+    (target := tmp_path / "target.toml").write_text('database_url = "postgresql://127.0.0.1:1/none"')
+    assert "in the target cell: " in on_database("tenant", "move", "acme", "--to", target).why

@@ -62,9 +62,8 @@ def move_tenant(
     async def run(here: Access, there: Access, settings: Settings) -> int | None:
         async with open_cell(here, "") as source:
             number = source.number
-        async with open_cell(there, "") as target:
-            if target.number == number:
-                raise conflict(f"Both ends are cell {number}. Check --to, or number it with `postseal migrate --cell`.")
+        if await _read_target_number(there) == number:
+            raise conflict(f"Both ends are cell {number}. Check --to, or number it with `postseal migrate --cell`.")
         async with open_cell(here, tenant) as source, open_cell(there, tenant) as target:
             move = Move(
                 source,
@@ -113,6 +112,17 @@ def move_tenant(
                 cell = run_until_signal(run(here, there, settings))
     with output_errors("The command succeeded"):
         session.print({"tenant": tenant, "cell": cell})
+
+
+async def _read_target_number(access: Access) -> int:
+    """Return the target's cell number. Errors name the target, because their advice would apply to the source."""
+    from postseal.recovery.cells import open_cell
+
+    try:
+        async with open_cell(access, "") as target:
+            return target.number
+    except StartupError as error:
+        raise StartupError(f"in the target cell: {error}") from None
 
 
 @contextmanager

@@ -93,6 +93,8 @@ class Response:
             raise failure(f"the service {action}: {cause}", self.retry_after_s, advice, code="refused")
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
+        except msgspec.ValidationError:
+            raise self._reject(" If the service is newer than this client, update the client.") from None
         except (ValueError, RecursionError):
             raise self._reject() from None
         if not matches(decoded):
@@ -100,8 +102,8 @@ class Response:
         self.on_verified()
         return decoded
 
-    def _reject(self) -> RequestLost:
-        self.on_foreign(error := foreign_response(HTTPStatus.OK))
+    def _reject(self, hint: str = "") -> RequestLost:
+        self.on_foreign(error := ForeignResponse(HTTPStatus.OK, foreign_response(HTTPStatus.OK).advice + hint))
         return error
 
 

@@ -404,8 +404,8 @@ def check_archive(archive: Path, sha256: str | None = None) -> Manifest:
     ours, theirs = migrations()[-1].version, manifest.schema_version
     if theirs < ours:
         raise ArchiveError(
-            f"{archive} has schema version {theirs}, older than this release's {ours}. Restore it with postseal "
-            f"{manifest.postseal_version}, then upgrade and run `postseal migrate`."
+            f"{archive} has schema version {theirs}, older than this release's {ours}. Restore it with a release "
+            "that has that schema version (see the changelog), then upgrade and run `postseal migrate`."
         )
     if theirs > ours:
         raise ArchiveError(
