@@ -333,17 +333,24 @@ class Move:
                 await PemFolder(folder).sign(source.tenant, keyid, b"")
             except SigningFailed:
                 path = path_of(folder, source.tenant, keyid)
-                raise conflict(f"The target cannot use the signing key {path}. Copy it with mode 0600.") from None
+                raise conflict(
+                    f"The target cannot use the signing key {path}. Copy it with mode 0600. "
+                    "If the file is lost and you have rotated the key, run `postseal key retire`."
+                ) from None
         if not await source.query("SELECT 1 FROM destination_secrets WHERE tenant = %(tenant)s LIMIT 1"):
             return
         fingerprint = await read_fingerprint(source.connection)
-        advice = "The target has another deployment key, so it cannot read the webhook secrets. Use one in all cells."
         if load_deployment_key(deployment_key_file(self.settings), make=False).fingerprint != fingerprint:
-            raise conflict(advice)
+            raise conflict(
+                "The target has another deployment key, so it cannot read the webhook secrets. Use one in all cells."
+            )
         with reporting_slow_commit():
             await target.connection.execute(INSERT_FINGERPRINT, [fingerprint])
         if await read_fingerprint(target.connection) != fingerprint:
-            raise conflict(advice)
+            raise conflict(
+                "The target's database expects another deployment key than its file holds. If its old key is lost, "
+                "run `postseal migrate --new-deployment-key` in the target, and follow that command's advice."
+            )
 
     async def _copy(self, move: UUID) -> None:
         """Replace the target's rows with one snapshot of the source, and commit only if both cells then agree."""
@@ -619,7 +626,10 @@ async def _check_logins(source: Cell, target: Cell) -> None:
             raise conflict(f"The target lacks a role. Create the login {login} in cell {target.number}, and repeat.")
     for login, tenant in sorted(theirs - ours):
         if (login, source.tenant) in ours:
-            raise conflict(f"The login {login} serves tenant {tenant} in the target. Give one tenant another login.")
+            raise conflict(
+                f"The login {login} serves tenant {tenant} in the target, or did so until that tenant moved. "
+                f"Give tenant {source.tenant} another login."
+            )
 
 
 CLASHING_CREDENTIALS: LiteralString = """
