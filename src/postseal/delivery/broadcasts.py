@@ -18,7 +18,7 @@ from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import broadcast_queue, pending
 from postseal.delivery.commands import NO_BROADCAST, ExpiresIn, KindName, ReplaceKey, check_kind
 from postseal.delivery.dead_letters import DISMISS_LISTED
-from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, check_data, operator_outbox, parse_data
+from postseal.delivery.deliveries import AttemptLimit, check_data, operator_outbox, parse_data
 from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
@@ -28,6 +28,7 @@ from postseal.registry.operation import (
     ROWS_PER_PERMIT,
     Document,
     Id,
+    IdempotencyKey,
     Limit,
     Operator,
     ProjectId,

@@ -15,7 +15,7 @@ from msgspec import Meta, Raw, Struct
 
 from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import deliveries, listing
-from postseal.delivery.deliveries import IdempotencyKey, StateName
+from postseal.delivery.deliveries import StateName
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued
 from postseal.delivery.listing import Cursor, DeliveriesQuery, PageLimit
 from postseal.delivery.pending import settle_if_expired
@@ -25,6 +25,7 @@ from postseal.registry.operation import (
     DeviceFilter,
     DeviceId,
     Document,
+    IdempotencyKey,
     Operator,
     ProjectId,
     Request,

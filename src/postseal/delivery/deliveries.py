@@ -24,6 +24,7 @@ from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
     Document,
     Id,
+    IdempotencyKey,
     Operator,
     ProjectId,
     Request,
@@ -40,7 +41,6 @@ from postseal.registry.operation import (
 from postseal.rules.delivery import ADVICE, MAX_TRIES, Code
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, decode_json
-from postseal.wire.payload import IDEMPOTENCY_KEY
 
 MAX_ATTEMPTS_SHOWN = 100
 PATH = "/v1/admin/projects/{project}/deliveries"
@@ -63,7 +63,6 @@ ENQUEUE_REASONS = (
 
 R = TypeVar("R", bound=Result)
 DeliveryId = Annotated[Uuid, doc("The delivery's id.")]
-IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z", min_length=1, max_length=128)]
 AttemptLimit = Annotated[int, Meta(ge=1, le=MAX_ATTEMPTS)]
 StateName = Literal["pending", "delivering", "delivered", "dead", "expired", "cancelled"]
 

@@ -17,9 +17,18 @@ from postseal.delivery.pending import (
     project_table,
 )
 from postseal.errors import AdminError
-from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
+from postseal.registry.operation import (
+    DEFAULT_LIMIT,
+    IdempotencyKey,
+    Limit,
+    Operator,
+    ProjectFilter,
+    Request,
+    Result,
+    doc,
+    operation,
+)
 from postseal.rules.delivery import EnqueueCode
-from postseal.wire.payload import IdempotencyKey
 
 INTENT: LiteralString = """
 SELECT i.tenant, i.delivery, i.project, i.destination, i.idempotency_key, i.created_at, i.expires_at,

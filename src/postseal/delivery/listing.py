@@ -6,10 +6,11 @@ from uuid import UUID
 from msgspec import Meta
 
 from postseal.database.transaction import Connection, execute_indexed
-from postseal.delivery.deliveries import PATH, STATEMENT_STATE, IdempotencyKey, StateName
+from postseal.delivery.deliveries import PATH, STATEMENT_STATE, StateName
 from postseal.delivery.pending import LAST_ID, DestinationFilter, Scope
 from postseal.delivery.queue import NEXT_ATTEMPT
 from postseal.registry.operation import (
+    IdempotencyKey,
     Operator,
     ProjectId,
     Request,

@@ -20,7 +20,7 @@ from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Connec
 from postseal.delivery import broadcasts, commands, deliveries
 from postseal.delivery.broadcasts import AcceptedBroadcast, Broadcast, DeviceList
 from postseal.delivery.commands import Command, ExpiresIn, ReplaceKey, SentCommand
-from postseal.delivery.deliveries import AttemptLimit, Delivery, IdempotencyKey
+from postseal.delivery.deliveries import AttemptLimit, Delivery
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued, NotEnqueued
 from postseal.delivery.groups import GROUP_ITEMS, MAX_GROUPS, Groups
 from postseal.delivery.pull import ClaimNumber, ClaimRepeated, PullSettlement, PullVerdict
@@ -49,18 +49,17 @@ from postseal.http.routing import (
 )
 from postseal.limits import share_of
 from postseal.registry.authentication import BYTES_PER_PERMIT, CALL_PERMITS, Role, VerifiedIdentity, caller_key
-from postseal.registry.operation import ROWS_PER_PERMIT, Id, Uuid, milliseconds
+from postseal.registry.operation import ROWS_PER_PERMIT, Id, IdempotencyKey, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
 from postseal.wire.envelope import (
     ENVELOPE_MEDIA_TYPE,
     MAX_ENQUEUE_BYTES,
     MAX_ENVELOPE_BYTES,
-    MAX_INTEGER,
     canonical_json,
     wrap,
 )
-from postseal.wire.payload import LATEST_MS, describe_excess, describe_reserved
+from postseal.wire.payload import Sequence, TimeMs, describe_excess, describe_reserved
 
 SMALL_BATCH_BYTES = 64 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
@@ -69,9 +68,6 @@ FIRST_POLL_S = 0.02
 LONGEST_POLL_S = 1.0
 
 _BATCH_START = re.compile(rb'\s*\{\s*"deliveries"')
-
-Sequence = Annotated[int, Meta(ge=1, le=MAX_INTEGER)]
-TimeMs = Annotated[int, Meta(ge=0, le=LATEST_MS)]
 
 
 class DeliveryContent(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, rename="camel"):

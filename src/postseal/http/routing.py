@@ -18,7 +18,6 @@ from msgspec.inspect import IntType, ListType
 from starlette.datastructures import Headers, QueryParams
 
 from postseal.database.pool import Database
-from postseal.delivery.deliveries import IdempotencyKey
 from postseal.errors import INVALID_JSON, Reason, Refused
 from postseal.http.request import Request
 from postseal.http.responses import NO_STORE, Response, from_content
@@ -36,6 +35,7 @@ from postseal.registry.operation import (
     TENANT_HEADER,
     TENANT_PARAMETER,
     Id,
+    IdempotencyKey,
     Keyid,
     Operation,
     Uuid,

@@ -48,7 +48,7 @@ from postseal.registry import OPERATION_MODULES
 from postseal.sensitive import SENSITIVE
 from postseal.settings import Settings
 from postseal.wire.envelope import KEYID, decode_json
-from postseal.wire.payload import ID, describe_excess
+from postseal.wire.payload import ID, IDEMPOTENCY_KEY, describe_excess
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 ROWS_PER_PERMIT: Final = 10
@@ -201,6 +201,7 @@ def check_reason(text: str) -> None:
 
 
 # In Python `$` also matches before a trailing newline, so patterns end in `\Z`. The OpenAPI document has `$`.
+IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z", min_length=1, max_length=128)]
 Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z", max_length=63)]
 Keyid = Annotated[str, Meta(pattern=rf"^{KEYID.pattern}\Z", max_length=43)]
 Uuid = Annotated[str, Meta(pattern=r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\Z", max_length=36)]
