@@ -84,3 +84,12 @@ async def test_a_scan_ends_a_day_before_since(operator: Operator, monkeypatch: p
 async def test_a_search_finds_a_correlation_id(operator: Operator) -> None:
     event = (await list_events(operator, EventQuery())).items[2]
     assert (await list_events(operator, EventQuery(search=event.correlation_id))).items == [event]
+
+
+async def test_a_misdated_event_does_not_end_a_scan(
+    access: Access, operator: Operator, ids: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "MAX_SCANNED", 2)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE audit_events SET at = '2001-01-01Z' WHERE id = %s", [ids[-2]])
+    assert (await list_events(operator, EventQuery(since_ms=milliseconds(BASE)))).next == ids[-2]

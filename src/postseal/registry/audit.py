@@ -31,7 +31,7 @@ from postseal.wire.envelope import MAX_INTEGER
 MAX_SCANNED = 10_000
 """The number of events that one request examines."""
 MAX_DISORDER_MS = 86_400_000
-"""A backward scan continues this far beyond `since`, because the database's clock may have been set back."""
+"""A backward scan ends at a page that is entirely this much older than `since`. The clock may have been set back."""
 MAX_BIGINT = 2**63 - 1
 OUTCOMES = (*Outcome, "refused", "done")
 
@@ -55,7 +55,9 @@ class EventQuery(Request):
     project: ProjectFilter = None
     outcome: Annotated[Word | None, doc(f"Only this outcome: {', '.join(OUTCOMES)}.", parse=_one_of(*OUTCOMES))] = None
     reason: Annotated[Word | None, doc("Only refusals with this reason.", parse=_one_of(*Reason))] = None
-    since_ms: Annotated[Time | None, doc("Only events at or after this time.")] = None
+    since_ms: Annotated[
+        Time | None, doc("Only events at or after this time. Omit it if the clock has been a day behind.")
+    ] = None
     before: Annotated[EventId | None, doc("The last events before this one.", metavar="ID")] = None
     after: Annotated[EventId | None, doc("The first events after this one.", metavar="ID")] = None
     limit: Limit = DEFAULT_LIMIT
@@ -97,6 +99,7 @@ class Event(Result):
 class _ScannedEvent(Event):
     matches: bool | None
     ordinal: int
+    newest_at_ms: int  # Of all events that the page has scanned so far.
 
 
 class EventPage(Result):
@@ -113,9 +116,9 @@ class EventPage(Result):
 # The last scanned event is returned even if it does not match, to say where the next page begins.
 _PAGE: LiteralString = """
 SELECT id, at, project, account, device, action, outcome, reason, encode(event_identity, 'hex') AS event_identity,
-       undecodable, occurrences, detail, correlation_id, matches, ordinal
+       undecodable, occurrences, detail, correlation_id, matches, ordinal, newest_at
 FROM (
-    SELECT *, row_number() OVER (ORDER BY {order}) AS ordinal,
+    SELECT *, row_number() OVER so_far AS ordinal, max(at) OVER so_far AS newest_at,
            (%(project)s::text IS NULL OR project = %(project)s)
            AND (%(covers_tenant)s OR project = ANY(%(allowed_projects)s::text[]))
            AND (%(reason)s::text IS NULL OR reason = %(reason)s)
@@ -127,6 +130,7 @@ FROM (
                           %(search)s) > 0)
            AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
     FROM {events} AND {bound}
+    WINDOW so_far AS (ORDER BY {order} ROWS UNBOUNDED PRECEDING)
     ORDER BY {order} LIMIT %(max_scanned)s
 ) AS scanned
 WHERE matches OR ordinal = %(max_scanned)s
@@ -196,5 +200,5 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
     events = [Event(*structs.astuple(row)[: len(Event.__struct_fields__)]) for row in rows if row.matches]
     has_more = rows and (len(rows) == request.limit or rows[-1].ordinal == MAX_SCANNED)
     if has_more and not is_forward and request.since_ms is not None:
-        has_more = rows[-1].at_ms >= request.since_ms - MAX_DISORDER_MS
+        has_more = rows[-1].newest_at_ms >= request.since_ms - MAX_DISORDER_MS
     return EventPage(events if is_forward else events[::-1], rows[-1].id if has_more else None)

@@ -298,10 +298,10 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
             f"the newest credential of {device!r} is not revoked, but the device cannot recover it now: if it expires"
             " before the device renews it, enrol the device again with `postseal device invite --add-key`"
         )
+    await operator.audit("credential.revoke", credentialId=request.credential, **({"device": device} if device else {}))
     # An operator may revoke its own credential, so skip the check at commit. REVOKE has locked the row already.
     if request.credential == operator.credential_id:
         operator.credential_id = ""
-    await operator.audit("credential.revoke", credentialId=request.credential, **({"device": device} if device else {}))
 
 
 class CredentialFilter(Request):
