@@ -60,6 +60,7 @@ def _provider_from_environment(service_name: str) -> "TracerProvider | None":
         return None
     for name in ("opentelemetry.util.re", "opentelemetry.exporter.otlp.proto.http.trace_exporter"):
         logging.getLogger(name).addFilter(_rewrite_message)
+    logging.getLogger("urllib3.connection").addFilter(_is_outside_export)
     try:
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
         from opentelemetry.sdk.resources import OTELResourceDetector, Resource
@@ -127,6 +128,11 @@ def _rewrite_message(record: logging.LogRecord) -> bool:
     if str(record.msg).startswith("Failed to export"):
         record.msg = f"{_NO_TRACES}: check the collector and the OTEL_EXPORTER_OTLP_ variables. {record.msg}"
     return True
+
+
+def _is_outside_export(record: logging.LogRecord) -> bool:
+    """Drop urllib3's warnings in the exporter's thread, because they quote the collector's URL and headers."""
+    return not (record.threadName or "").startswith("OtelBatchSpan")
 
 
 def _warn(problem: str) -> None:

@@ -233,9 +233,8 @@ def test_a_silent_collector_blocks_neither_spans_nor_the_exit():
 
 
 @pytest.mark.parametrize("status", [200, 302])
-def test_a_device_neither_reads_nor_logs_a_collectors_response(status: int):
-    program = "from postseal.cli.own_device import Namespace, _configure_log; _configure_log(Namespace(follow=True))"
-    program += "\nfrom postseal import tracing; tracing.FLUSH_S = 600" + BUSY
+def test_an_application_neither_reads_nor_logs_a_collectors_response(status: int):
+    program = "import logging; logging.basicConfig(); from postseal import tracing; tracing.FLUSH_S = 600" + BUSY
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(DEADLINE_S)
         endpoint = f"http://127.0.0.1:{server.getsockname()[1]}"
@@ -248,3 +247,4 @@ def test_a_device_neither_reads_nor_logs_a_collectors_response(status: int):
             with pytest.raises(ConnectionError):
                 connection.sendall(b"HTTP/1.1 %d X\r\nLocation: /\r\nhidden token\r\n\r\n" % status + bytes(2**25))
             assert b"hidden" not in device.communicate(timeout=DEADLINE_S)[1]
+    assert device.returncode == 0

@@ -74,7 +74,6 @@ D = TypeVar("D", bound=Device)
 def _configure_log(args: Namespace) -> None:
     """Log to stderr, except for the conditions that a command without --follow prints as its own error."""
     logging.basicConfig(level=logging.INFO, handlers=[handler := _StderrHandler()])
-    logging.getLogger("urllib3").setLevel(logging.ERROR)  # Its warnings can quote the token of a trace collector.
     if getattr(args, "follow", False):
         return
     handler.hidden_subjects = ("receiving", *RECEIVE_SUBJECTS)
