@@ -104,9 +104,9 @@ def _reporting_output_errors() -> Generator[None]:
     except BrokenPipeError:
         sys.exit(1)
     except OSError as error:
-        if error.errno != errno.ENOSPC:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EBADF):
             raise
-        sys.exit(f"postseal: Cannot print: {error.strerror}. Free some space, or write to another disk.")
+        sys.exit(f"postseal: Cannot print: {error.strerror}. Send the output elsewhere.")
 
 
 def _dispatch(words: list[str]) -> None:

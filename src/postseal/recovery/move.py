@@ -54,8 +54,8 @@ REPEAT_CHANGES = (
     "So stop the target's service first, and follow the checklist in docs/recovery.md."
 )
 END_IT = (
-    "End it, then try again. Use pg_terminate_backend for a session. "
-    "Leave a prepared transaction to its transaction manager, which may have decided to commit it."
+    "End a session with pg_terminate_backend. Let the transaction manager commit or roll back a prepared transaction. "
+    "Then try again."
 )
 STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. " + END_IT
 STILL_PAUSED = "The tenant is paused, but {} is still open. " + END_IT
