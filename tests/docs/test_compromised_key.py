@@ -139,7 +139,10 @@ def test_a_compromised_device_key_is_replaced(deployment: Access):
         "PUBLIC_KEY": to_base64url(ed25519.public_key(seed)),
         "SEQUENCE": "3",
     }
-    printed = Operator(names).run("device")
+    words = ["device", "invite", "acme", device.name, "--project", "apollo", "--add-key"]
+    assert CliRunner().invoke(program(words), words).exit_code == 0
+    withdrawn, *printed = Operator(names).run("device")
+    assert "withdrawn" in withdrawn
     assert device.keyid in printed[0]
     assert "its last use keeps it" in printed[-1]
     assert "missing" not in printed[-1]

@@ -154,7 +154,7 @@ LIMIT 1
 async def _warn_of_intents(operator: Operator, request: PendingDeliveries) -> None:
     scope = Scope.of(operator, request.project, request.destination)
     if await operator.execute(FIND_INTENT_WITHOUT_ROOM, **scope.parameters()):
-        advice = "to stop them, run `postseal intent cancel`, and cancel the deliveries after that"
+        advice = "to stop them, run `postseal intent cancel` with the same filters, then cancel the deliveries"
         operator.warnings.add(f"intents wait for room, and will take the place of cancelled deliveries: {advice}")
 
 
