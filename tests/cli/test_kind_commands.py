@@ -6,7 +6,10 @@ from pathlib import Path
 import pytest
 from ran import Cli
 
+from fleet import enrol
+from postseal.database.access import Access
 from postseal.registry import kinds
+from postseal.registry.kind_schemas import infer_schema
 
 
 def test_an_inferred_schema_is_stored_shown_and_removed(
@@ -51,3 +54,15 @@ def test_infer_merges_examples_and_names_what_it_cannot_describe(cli: Cli):
 def test_infer_takes_a_large_whole_number_for_a_double(cli: Cli, number: float):
     """The feed shows the double 1e20 without an exponent, and an integer schema would refuse it."""
     assert json.loads(cli("kind", "infer", json.dumps({"a": number})).text)["properties"]["a"] == {"type": "number"}
+
+
+def test_a_newly_required_or_removed_member_causes_a_warning(on_database: Cli, access: Access, tmp_path: Path) -> None:
+    def put(members: dict[str, int], *required: str) -> str:
+        schema = infer_schema([{"kind": "acme.fan", **members}]) | {"required": ["kind", *required]}
+        (tmp_path / "schema").write_text(json.dumps(schema))
+        return on_database("kind", "put", "acme", tmp_path / "schema").err
+
+    enrol(access)
+    assert (put({}), put({"rpm": 1})) == ("", "")
+    assert "member 'rpm'" in put({"rpm": 1}, "rpm")
+    assert "member 'rpm'" in put({})

@@ -163,6 +163,7 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
     if _is_in_kinds_dir(operator, name):
         advice = "choose another name, or restart the service if the file is new"
         raise AdminError(Reason.CONFLICT, f"the deployment defines {name} in `kinds_dir`: {advice}")
+    await _warn_of_changed_members(operator, name, request.schema)
     rows = await operator.fetch(
         StoredKind, PUT_KIND, kind=name, text=text, account=operator.account, max_kinds=MAX_KINDS
     )
@@ -176,6 +177,18 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
         raise AdminError(Reason.CONFLICT, "the tenant's kinds would need too much memory: remove or simplify one")
     await operator.audit("kind.put", kind=name, schemaSha256=hashlib.sha256(text.encode()).hexdigest())
     return rows[0]
+
+
+async def _warn_of_changed_members(operator: Operator, name: str, new: dict[str, Any]) -> None:
+    """Warn of the most common incompatible changes. Nested members and limits are not compared."""
+    query = "SELECT schema FROM kinds WHERE tenant = %s AND kind = %s"
+    async for (old,) in await operator.connection.execute(query, [operator.tenant, name]):
+        with suppress(TypeError, KeyError):  # A damaged schema must stay replaceable.
+            if changed := ({*new["required"]} - {*old["required"]}) | ({*old["properties"]} - {*new["properties"]}):
+                operator.warnings.add(
+                    f"the schema now requires or forbids the member {min(changed)[:64]!a}, so the events of older "
+                    "devices may be rejected. To accept them, make the member optional"
+                )
 
 
 class KindList(Result):
