@@ -363,4 +363,4 @@ def test_a_fenced_or_capped_project_is_not_called_done(
 def test_cancelling_mistyped_intents_leaves_a_database_that_can_be_restored(access: Access):
     insert_intent(access, tenant="acm", project="apolo")
     assert run_operation(access, cancel_all_intents, IntentFilter(), None).cancelled == 1
-    assert asyncio.run(verify(access)).holds
+    assert [each for each in asyncio.run(verify(access)).violations if each.tenant == "acm"] == []

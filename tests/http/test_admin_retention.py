@@ -1,5 +1,6 @@
 """`/v1/admin/retention` and `/v1/admin/holds`. Tenant-wide changes require access to all projects."""
 
+from unittest.mock import ANY
 from uuid import uuid4
 
 import pytest
@@ -34,8 +35,8 @@ def test_project_operator_sets_only_that_projects_retention(site: Site, tenant: 
     assert refusal(act(site, operator, "/projects/zeus/retention", {"days": 7})) == (404, "not_found")
     assert refusal(act(site, operator, "/retention", {"days": 7})) == (403, "role_forbidden")
     assert acts(site, tenant) == [
-        ("owner-1", "apollo", "retention.set", {"from": None, "to": 7}),
-        ("owner-1", "apollo", "retention.set", {"from": 7, "to": None}),
+        ("owner-1", "apollo", "retention.set", {"from": None, "to": 7, "byCredential": ANY}),
+        ("owner-1", "apollo", "retention.set", {"from": 7, "to": None, "byCredential": ANY}),
     ]
 
 
@@ -66,6 +67,6 @@ def test_legal_holds_require_an_operator_of_all_projects(site: Site, tenant: str
     assert refusal(act(site, operator, "/holds/case-17/release", {"reason": "settled"})) == (404, "not_found")
     assert read(site, operator, "/holds").document["items"] == []
     assert [(account, action, detail) for account, _, action, detail in acts(site, tenant)] == [
-        ("owner-1", "hold.place", wanted),
-        ("owner-1", "hold.release", {"hold": "case-17", "reason": "settled"}),
+        ("owner-1", "hold.place", wanted | {"byCredential": ANY}),
+        ("owner-1", "hold.release", {"hold": "case-17", "reason": "settled", "byCredential": ANY}),
     ]

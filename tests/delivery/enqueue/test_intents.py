@@ -356,4 +356,4 @@ def test_import_needs_no_server_dependency() -> None:
 
 
 def test_a_key_becomes_text_because_some_drivers_refuse_other_types():
-    assert intent("acme", "apollo", "orders", {}, 17).idempotency_key == "17"
+    assert intent("acme", "apollo", "orders", decision(), 17).idempotency_key == "17"
