@@ -23,6 +23,13 @@ groups:
         annotations:
           summary: Callers send more at once than the limits allow. See `why`, `tenant` and `peer` of `refused` in the log.
 
+      - alert: PostsealWrongCell
+        expr: rate(postseal_unavailable_total{cause="fenced"}[5m]) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: Callers of a paused or moved tenant reach this cell. Run `postseal tenant list`, and point a moved tenant's host name at its new cell.
+
       - alert: PostsealDatabaseUnreadable
         expr: time() - postseal_backlog_read_timestamp_seconds > 120
         for: 3m
@@ -94,7 +101,7 @@ groups:
         expr: increase(postseal_refusals_total{reason="signing_unavailable"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: A tenant's signing key is unusable here. Look for not_signed or signing_key_not_used in the log.
+          summary: A tenant's signing key is missing or unusable here. Look for refused, not_signed or signing_key_not_used in the log.
 
       # A failing sweep tries again after 10 s, or within two minutes if its queries time out and its pause is long.
       - alert: PostsealSweepFailing
@@ -112,7 +119,14 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Due deliveries or webhooks are waiting. Start or add workers, end long transactions, and look for a slow receiver in `postseal destination list`.
+          summary: Due deliveries or webhooks are waiting. Start or add workers, and end long transactions. A slow receiver has a high `pending` in `postseal destination list`.
+
+      - alert: PostsealDestinationFailing
+        expr: max without (instance) (postseal_failing_destinations) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Deliveries fail. Run `postseal destination list --state failing`. If all destinations fail, check the workers' network, DNS and `egress_proxy`.
 
       - alert: PostsealIntentsOverdue
         expr: max without (instance) (postseal_intent_age_seconds) > 300
@@ -133,7 +147,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A subscription is an hour behind. Run `postseal subscription list TENANT` for each tenant in `postseal tenant list`, then start its reader or delete it.
+          summary: A subscription is an hour behind. Run `postseal feed lag TENANT` for each tenant in `postseal tenant list`, then start its reader or delete it.
 
       - alert: PostsealWebhookFailing
         expr: max without (instance) (postseal_failing_webhooks) > 0

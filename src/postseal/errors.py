@@ -133,7 +133,7 @@ class Refusal(Struct, frozen=True, gc=False):
     def with_cause(self, error: Exception) -> "Refusal":
         """Add the cause of `unavailable`. Only a limit raises Refused with that reason."""
         if isinstance(error, Unavailable):
-            return replace(self, why=error.for_log or str(error), is_excess=error.is_excess)
+            return replace(self, why=error.for_log or str(error), is_excess=error.is_excess, is_fenced=error.is_fenced)
         return replace(self, is_excess=isinstance(error, Refused))
 
 

@@ -96,9 +96,9 @@ class Metrics:
         counter, histogram = self._counter, self._histogram
         self.envelopes = _series(counter("envelopes_total", "Acknowledged envelopes", "outcome"), Outcome)
         self.refusals = _series(counter("refusals_total", "Refused requests and batch lines", "reason"), Reason)
-        causes = "Refusals as unavailable: excess (callers exceeded a limit) or fault (all others)"
+        causes = "Refusals as unavailable: excess (over a limit), fenced (a paused or moved tenant) or fault"
         self.unavailable: dict[str, Counter] = _series(
-            counter("unavailable_total", causes, "cause"), ("excess", "fault")
+            counter("unavailable_total", causes, "cause"), ("excess", "fenced", "fault")
         )
         self.group_entries = histogram("group_entries", "Entries per group commit; 0 for a readiness probe", ENTRIES)
         self.group_wait = histogram("group_wait_seconds", "Queue time of each group's oldest entry", SECONDS)

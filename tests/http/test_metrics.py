@@ -216,6 +216,15 @@ def test_a_callers_excess_is_not_counted_as_a_fault(
     assert why in line["why"]
 
 
+def test_a_call_of_a_moved_tenant_is_not_counted_as_a_fault(fresh: Site) -> None:
+    """Regression: a credential that this cell can no longer revoke kept a critical alert firing."""
+    with as_owner(fresh.access) as owner:
+        owner.execute("INSERT INTO fences VALUES (%s, 'moved', gen_random_uuid(), 2)", [fresh.device.tenant])
+    before = scrape(fresh.port)
+    assert fresh.ask(get("/v1/keys", credential=fresh.device.token.reveal())).status == 503
+    assert changes(before, scrape(fresh.port), "postseal_unavailable_total") == {"{cause=fenced}": 1}
+
+
 def test_a_connection_beyond_the_limit_is_not_counted_as_a_fault(access: Access) -> None:
     with running_site(access, Settings()) as site, capture_logs() as events:
         with pytest.MonkeyPatch.context() as patch:

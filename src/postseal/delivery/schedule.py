@@ -91,8 +91,15 @@ DUE_PUSHES: LiteralString = """
 """For each stage, the oldest delivery that a worker could claim from the push destination `d`."""
 
 # A loose index scan: it jumps from one stream to the next, so the size of a stream's backlog does not matter.
-PUSH_STREAMS: LiteralString = """
-    (SELECT q.tenant, q.stream FROM queue q WHERE q.mode = 'push' {after} ORDER BY q.tenant, q.stream LIMIT 1)
+# `streams` lists the push destinations that have queued deliveries.
+# The arithmetic accepts infinite times, because an error would stop the pushes of all tenants.
+FIND_DUE: LiteralString = """
+WITH RECURSIVE streams AS (
+    (
+        SELECT q.tenant, q.stream FROM queue q
+        WHERE q.mode = 'push' AND (q.tenant, q.stream) > (%(tenant)s::text, %(stream)s::bigint)
+        ORDER BY q.tenant, q.stream LIMIT 1
+    )
     UNION ALL
     SELECT n.tenant, n.stream
     FROM streams s
@@ -101,13 +108,7 @@ PUSH_STREAMS: LiteralString = """
         WHERE q.mode = 'push' AND (q.tenant, q.stream) > (s.tenant, s.stream)
         ORDER BY q.tenant, q.stream LIMIT 1
     ) AS n
-"""
-"""The body of a recursive query named `streams`, which lists the push destinations that have queued deliveries."""
-
-# The arithmetic accepts infinite times, because an error would stop the pushes of all tenants.
-FIND_DUE: LiteralString = (
-    """
-WITH RECURSIVE streams AS ({streams})
+)
 SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
        floor(greatest(date_part('epoch', due.fresh), 0) * 1e6)::bigint, coalesce(h.resumes, 0),
        h.failing_since IS NOT NULL,
@@ -129,12 +130,7 @@ LEFT JOIN LATERAL (
     WHERE d.disabled_at IS NULL AND (SELECT true FROM fences WHERE fences.tenant = s.tenant) IS NULL
       AND h.paused_until > statement_timestamp() IS NOT TRUE
 ) AS due ON true
-""".replace("{due_pushes}", DUE_PUSHES)
-    .replace("{sole_worker}", SOLE_WORKER)
-    .replace(
-        "{streams}", PUSH_STREAMS.format(after="AND (q.tenant, q.stream) > (%(tenant)s::text, %(stream)s::bigint)")
-    )
-)
+""".replace("{due_pushes}", DUE_PUSHES).replace("{sole_worker}", SOLE_WORKER)
 _FIND_DUE = Statement(FIND_DUE)
 
 

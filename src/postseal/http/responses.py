@@ -237,9 +237,10 @@ class Refusals:
         self._metrics.refusals[reason].inc()
         fields: dict[str, str] = {}
         if reason is Reason.UNAVAILABLE:
-            fields = {"cause": "excess" if refusal.is_excess else "fault", "why": refusal.why or refusal.detail}
-            self._metrics.unavailable[fields["cause"]].inc()
-            if not refusal.is_excess:  # Callers can repeat some faults at will, such as that of a fenced tenant.
+            cause = "excess" if refusal.is_excess else "fenced" if refusal.is_fenced else "fault"
+            fields = {"cause": cause, "why": refusal.why or refusal.detail}
+            self._metrics.unavailable[cause].inc()
+            if cause == "fault":  # Each fault has its own limit, because callers can repeat some faults at will.
                 fault = fields["why"] if len(self._in_this_second) < MAX_LOG_LIMITS else ""
         before = self._in_this_second.get((reason, fault), 0)
         if not before:

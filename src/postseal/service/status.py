@@ -31,7 +31,7 @@ from postseal.delivery.destination_secrets import deployment_key, read_fingerpri
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.queue import HEAD
 from postseal.delivery.relay import IS_BLOCKING
-from postseal.delivery.schedule import DUE_PUSHES, PUSH_STREAMS
+from postseal.delivery.schedule import DUE_PUSHES
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
 from postseal.errors import StartupError, Unavailable
@@ -167,9 +167,20 @@ FROM (
 # A failing destination gets only rare probes, so its wait starts at the last one.
 # The head of a slow ordered destination is nearly always in flight, so the delivery behind the head counts too.
 # A failing destination is exempt from that rule, because a retry would show the whole backoff as a wait.
-READ_OVERDUE: LiteralString = (
-    """
-WITH RECURSIVE streams AS ({streams})
+# The last quarter of the sample takes one destination per tenant, so that one tenant cannot hide all the others.
+READ_OVERDUE: LiteralString = """
+WITH RECURSIVE streams AS (
+    (SELECT tenant, stream, 1 AS number FROM queue WHERE mode = 'push' ORDER BY tenant, stream LIMIT 1)
+    UNION ALL
+    SELECT n.tenant, n.stream, s.number + 1
+    FROM streams s
+    CROSS JOIN LATERAL (
+        SELECT q.tenant, q.stream FROM queue q
+        WHERE q.mode = 'push' AND (q.tenant, q.stream)
+            > (s.tenant, CASE WHEN s.number < %(limit)s * 3 / 4 THEN s.stream ELSE 9223372036854775807 END)
+        ORDER BY q.tenant, q.stream LIMIT 1
+    ) AS n
+)
 SELECT coalesce(greatest(extract(epoch FROM clock_timestamp() - min(greatest(
            first.due_at, h.paused_until, CASE WHEN h.failing_since IS NOT NULL THEN h.last_failure_at END
        ))), 0), 0)::float8 AS overdue_s
@@ -191,10 +202,7 @@ CROSS JOIN LATERAL (
     ) AS behind
     WHERE head.stage = 'leased' AND h.failing_since IS NULL
 ) AS first
-""".replace("{streams}", PUSH_STREAMS.format(after=""))
-    .replace("{due_pushes}", DUE_PUSHES)
-    .replace("{head}", HEAD)
-)
+""".replace("{due_pushes}", DUE_PUSHES).replace("{head}", HEAD)
 
 READ_DEAD: LiteralString = """
 SELECT count(*) AS dead_letters FROM (

@@ -97,9 +97,9 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
             [dead.stream],
         )
         owner.execute(
-            "INSERT INTO intents (tenant, project, destination, idempotency_key, data, created_at, due_at)"
-            " VALUES ('acme', 'apollo', 'erp', 'key:0001', '{}', now() - interval '30 s', now() + interval '1 h'),"
-            " ('acme', 'apollo', 'erp', 'abandoned', '{}', now() - interval '2 h', 'infinity')"
+            "INSERT INTO intents (tenant, project, destination, idempotency_key, data, created_at, due_at, code)"
+            " VALUES ('acme', 'apollo', 'erp', 'key:0001', '{}', now() - interval '30 s', now(), 'payload_invalid'),"
+            " ('acme', 'apollo', 'erp', 'abandoned', '{}', now() - interval '2 h', 'infinity', 'expired')"
         )
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
@@ -229,3 +229,13 @@ async def test_abandoned_intents_hide_no_stall(
     insert_intent(access, code="expired", due_at="infinity")
     insert_intent(access, code=code, created_at="2020-01-01Z")
     assert (await database.transact(read_outbound_backlog, tenant=None))["intent_age_s"] >= 3600
+
+
+async def test_one_tenants_destinations_do_not_fill_the_sample(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.service.status.MAX_QUEUED_STREAMS", 4)
+    for name in "abcd":
+        make_destination(access, name, queued=1, stage="retry", due_in_s=3600)
+    make_destination(access, tenant="zeta", queued=1, due_in_s=-600)
+    assert (await database.transact(read_outbound_backlog, tenant=None))["overdue_s"] >= 600
