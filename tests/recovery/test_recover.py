@@ -9,7 +9,7 @@ import psycopg
 import pytest
 import structlog
 
-from fleet import as_owner
+from fleet import as_owner, enrol
 from healthy import Healthy, dump
 from outgoing import delivery_request
 from postseal.database.access import Access, Reaper
@@ -265,3 +265,13 @@ def test_the_last_rollback_is_the_newest_timeline_even_if_the_clock_was_ahead(ac
         [[server]] = owner.execute("DELETE FROM timelines RETURNING server").fetchall()[-1:]
         owner.execute("INSERT INTO timelines VALUES (2, '', '2090-01-01Z'), (3, %s, '2020-01-01Z')", [server])
     assert recovered(access, writes=False).went_back == datetime(2020, 1, 1, tzinfo=UTC)
+
+
+@pytest.mark.anyio
+async def test_one_tenant_does_not_fill_a_list(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postseal.recovery.recover.MAX_LISTED", 3)
+    for tenant, device in (("acme", "a"), ("acme", "b"), ("acme", "c"), ("zeta", "z")):
+        enrol(access, device, tenant=tenant)
+    async with Database(access.of(Part.DELIVERY), prepare=False, size=1) as delivery:
+        quiet = (await recover(access.of(Part.ADMIN), delivery, ACCOUNT, skip=True)).quiet
+    assert (quiet.total, [each.key.tenant for each in quiet.rows]) == (4, ["acme", "acme", "zeta"])

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Listed(Generic[T]):
-    """The first MAX_LISTED rows of a result, and its total row count."""
+    """Up to MAX_LISTED rows of a result, shared equally among tenants, and its total row count."""
 
     rows: list[T]
     total: int
@@ -180,7 +180,12 @@ async def _list(
     parse: Callable[[TupleRow], T],
     since: datetime | None = None,
 ) -> Listed[T]:
-    counted = f"SELECT *, count(*) OVER () FROM ({query}) AS l ORDER BY tenant, project, {order} LIMIT %(limit)s"  # noqa: S608 - constants
+    counted = f"""
+        SELECT * FROM (
+            SELECT *, count(*) OVER () FROM ({query}) AS l
+            ORDER BY row_number() OVER (PARTITION BY tenant ORDER BY project, {order}), tenant LIMIT %(limit)s
+        ) AS listed ORDER BY tenant, project, {order}
+    """  # noqa: S608 - constants
     rows = await (await connection.execute(counted, {"limit": MAX_LISTED, "since": since})).fetchall()
     return Listed([parse(row[:-1]) for row in rows], rows[0][-1] if rows else 0)
 
