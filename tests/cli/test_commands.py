@@ -135,7 +135,7 @@ def test_key_file_is_kept_when_the_enrolment_outcome_is_unknown(
     assert on_database(*words, tmp_path / "another.pem", "--json").document["device"] == "d1"
     added = on_database(*words, tmp_path / "third.pem", "--add-key", "--json")
     assert (added.code, json.loads(added.out)["device"]) == (0, "d1")
-    assert "old keys and credentials stay valid" in added.err
+    assert "does not revoke the old keys" in added.err
 
 
 def test_failed_enrolment_removes_the_key_file(on_database: Cli, access: Access, tmp_path: Path) -> None:

@@ -382,7 +382,7 @@ def test_an_invitation_that_adds_a_key_warns_every_caller(local: Cli, remote: Cl
     for run in (local, remote):
         ran = run("device", "invite", tenant, "d1", "--project", "apollo", "--add-key", "--json")
         assert (ran.code, json.loads(ran.out)["device"]) == (0, "d1")
-        assert "warning: the device's old keys and credentials stay valid" in ran.err
+        assert "warning: this invitation does not revoke the old keys and credentials" in ran.err
 
 
 @pytest.mark.parametrize("has_commands", [True, False])

@@ -259,7 +259,7 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
     if request.adds_key:
         operator.warnings.add(
-            "the device's old keys and credentials stay valid. If you replace the hardware, first run"
+            "this invitation does not revoke the old keys and credentials. If you replace the hardware, first run"
             " `postseal key revoke` and `postseal credential revoke`, so that the old hardware cannot take commands."
             " If the invitation changes the device's projects, the old keys and credentials expire"
             f" {operator.settings.rotation_overlap_hours:g} hours after the enrolment"
@@ -329,7 +329,7 @@ async def withdraw_invitations(operator: Operator, request: DeviceName) -> None:
         raise AdminError(
             Reason.NOT_FOUND,
             f"device {request.device!r} has no unused code, or only codes with a project that your credential lacks. "
-            "If the code was used, retire the device or revoke its key",
+            "If the code was used, revoke the device's key and credentials",
         )
     await operator.audit("device.withdraw", device=request.device, codes=count)
 
