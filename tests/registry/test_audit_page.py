@@ -84,6 +84,7 @@ async def test_a_scan_ends_a_day_before_since(operator: Operator, monkeypatch: p
 async def test_a_search_finds_a_correlation_id(operator: Operator) -> None:
     event = (await list_events(operator, EventQuery())).items[2]
     assert (await list_events(operator, EventQuery(search=event.correlation_id))).items == [event]
+    assert (await list_events(operator, EventQuery(search="-"))).items == []
 
 
 async def test_a_misdated_event_does_not_end_a_scan(

@@ -67,7 +67,10 @@ class EventQuery(Request):
     ] = None
     search: Annotated[
         Text | None,
-        doc("Only events whose account, device, detail, event identity or correlation id has this.", metavar="TEXT"),
+        doc(
+            "Only events with this correlation id, or with this text in the account, device, detail or identity.",
+            metavar="TEXT",
+        ),
     ] = None
 
     def __post_init__(self) -> None:
@@ -125,9 +128,8 @@ FROM (
            AND (%(outcome)s::text IS NULL OR outcome = %(outcome)s)
            AND (%(device)s::text IS NULL OR %(device)s IN (device, detail ->> 'device', detail ->> 'producer'))
            AND (%(action)s::text IS NULL OR action = %(action)s)
-           AND (%(search)s::text IS NULL
-                OR strpos(concat_ws(' ', account, device, detail, encode(event_identity, 'hex'), correlation_id),
-                          %(search)s) > 0)
+           AND (%(search)s::text IS NULL OR correlation_id::text = %(search)s
+                OR strpos(concat_ws(' ', account, device, detail, encode(event_identity, 'hex')), %(search)s) > 0)
            AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
     FROM {events} AND {bound}
     WINDOW so_far AS (ORDER BY {order} ROWS UNBOUNDED PRECEDING)
