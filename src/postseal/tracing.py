@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 FLUSH_S: Final = 1.0
 """How long a process that exits waits for the collector."""
 MAX_LINKS: Final = 128
+MAX_BODY_BYTES: Final = 16
+"""A collector's response is read up to this size, so that the connection stays open after a success."""
 
 Kind = Literal["INTERNAL", "SERVER", "CLIENT", "PRODUCER", "CONSUMER"]
 Attribute = str | int | Sequence[str] | None
@@ -106,8 +108,8 @@ def _create_session() -> "Session | None":
             return response
 
     def discard_body(response: Response, **_options: object) -> None:
-        """Drop the body without reading it. The exporter needs only the status, and a body can be endless."""
-        if response.raw.length_remaining != 0:
+        """Drop a long body unread. The exporter needs only the status, and a body can be endless."""
+        if response.raw.length_remaining not in range(MAX_BODY_BYTES + 1):
             response.close()
             response.raw = io.BytesIO()
 
