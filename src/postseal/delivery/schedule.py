@@ -90,8 +90,8 @@ DUE_PUSHES: LiteralString = """
 """.replace("{head}", HEAD)
 """For each stage, the oldest delivery that a worker could claim from the push destination `d`."""
 
-# A loose index scan: it jumps from one stream to the next, so the size of a stream's backlog does not matter.
 # `streams` lists the push destinations that have queued deliveries.
+# It is a loose index scan, which jumps from one stream to the next, so the size of a backlog does not matter.
 # The arithmetic accepts infinite times, because an error would stop the pushes of all tenants.
 FIND_DUE: LiteralString = """
 WITH RECURSIVE streams AS (
