@@ -335,7 +335,8 @@ class Move:
                 path = path_of(folder, source.tenant, keyid)
                 raise conflict(
                     f"The target cannot use the signing key {path}. Copy it with mode 0600. "
-                    "If the file is lost and you have rotated the key, run `postseal key retire`."
+                    "If the file is lost and you have rotated the key, run `postseal key retire`. "
+                    "If your keys are not in files, add --key-store."
                 ) from None
         if not await source.query("SELECT 1 FROM destination_secrets WHERE tenant = %(tenant)s LIMIT 1"):
             return
