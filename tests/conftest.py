@@ -171,7 +171,7 @@ def long_timeouts() -> Iterator[None]:
             "delivery.relay.SLACK_S",
             "device.status.SLOW_RESPONSE_S",
             "registry.signing_keys.SIGN_TIMEOUT_S",
-            "service.status.BACKLOG_DEADLINE_S",
+            "service.backlog.DEADLINE_S",
         ):
             patched.setattr(f"postseal.{name}", 60.0)
         yield

@@ -35,7 +35,7 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: The backlog queries fail or time out. Check the database.
+          summary: A backlog query fails or times out. See `backlog_not_read` in the log, and check the database.
 
       - alert: PostsealWorkerWithoutConnection
         expr: rate(postseal_pool_timeouts_total{pool="worker"}[2m]) > 0

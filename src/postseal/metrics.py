@@ -141,7 +141,7 @@ class Metrics:
         gauge = partial(self._gauge, mode="livemostrecent")
         # With `livemostrecent`, this gauge would be absent until a query succeeds, and its alert could not fire.
         self.backlog_read_at = gauge(
-            "backlog_read_timestamp_seconds", "Unix time of the last backlog query", mode="livemax"
+            "backlog_read_timestamp_seconds", "Unix time of the oldest backlog reading", mode="livemax"
         )
         # The keys are the columns of the backlog queries in `service.status`.
         self.backlog = {

@@ -29,7 +29,7 @@ from postseal.delivery.push.http import classify_response
 from postseal.errors import Unavailable
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import AttemptResult, Code
-from postseal.service.status import Gauges, read_outbound_backlog
+from postseal.service.backlog import Gauges, read_dead, read_pending
 from postseal.wire import ed25519
 
 URL = "https://receiver.example.net/hook"
@@ -573,7 +573,7 @@ def test_a_refused_name_does_not_stop_the_others(outbound: Cli, access: Access, 
 async def backlog_of(access: Access) -> Gauges:
     """The numbers that /metrics shows."""
     async with Database(access.of(Part.DELIVERY), prepare=False, size=1) as database:
-        return await database.transact(read_outbound_backlog, tenant=None)
+        return await database.transact(read_pending, tenant=None) | await database.transact(read_dead, tenant=None)
 
 
 def test_failing_destinations_are_listed_across_tenants(outbound: Cli, access: Access) -> None:

@@ -28,7 +28,7 @@ from postseal.delivery.schedule import START, Due, Position, find_due
 from postseal.delivery.store import insert_deliveries, lock_destinations
 from postseal.errors import Unavailable
 from postseal.rules.delivery import Code, Verdict
-from postseal.service.status import read_outbound_backlog
+from postseal.service.backlog import read_overdue
 from postseal.wire.envelope import PAYLOAD_TYPE, pae
 
 
@@ -296,7 +296,7 @@ def test_disabled_and_paused_destinations_are_not_overdue(access: Access):
     orders.disable()
     paused.as_owner("UPDATE destination_health SET paused_until = now() + interval '1 hour' WHERE stream = %(stream)s")
     others.as_owner("UPDATE queue SET due_at = now() - interval '1 minute' WHERE stream = %(stream)s")
-    backlog = transact(access, read_outbound_backlog)
+    backlog = transact(access, read_overdue)
     assert 60 <= backlog["overdue_s"] < 3000
 
 

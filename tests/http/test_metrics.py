@@ -29,9 +29,8 @@ from postseal.http import app, responses
 from postseal.metrics import FOLDER_VARIABLE, Metrics, mark_dead, share_as
 from postseal.recovery.move import SET_FENCE
 from postseal.registry import authentication
-from postseal.service import status
+from postseal.service import backlog
 from postseal.service.compose import running_service
-from postseal.service.status import Sampler
 from postseal.settings import Settings
 from postseal.wire.identity import generate_credential
 from until import until
@@ -46,7 +45,7 @@ LOG_LINES_PER_S = 2
 def no_caching(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable caching so that each scrape reads the database."""
     monkeypatch.setattr(app, "CACHE_S", 0.0)
-    monkeypatch.setattr("postseal.service.status.BACKLOG_EVERY_S", 0.0)
+    monkeypatch.setattr("postseal.service.backlog.EVERY_S", 0.0)
 
 
 @pytest.fixture
@@ -265,7 +264,7 @@ def test_database_gauges_cover_all_tenants(fresh: Site, monkeypatch: pytest.Monk
     on_hold = scrape(fresh.port)
     assert on_hold["postseal_tenants_on_hold"] == 1
     assert on_hold["postseal_expired_payloads"] == on_hold["postseal_expired_payload_age_seconds"] == 0
-    monkeypatch.setattr("postseal.service.status.MAX_STREAMS", 1)
+    monkeypatch.setattr("postseal.service.backlog.MAX_STREAMS", 1)
     assert scrape(fresh.port)["postseal_streams_read"] == 1
 
 
@@ -294,6 +293,33 @@ def test_slow_database_does_not_block_the_scrape(fresh: Site) -> None:
     name = "postseal_backlog_read_timestamp_seconds"
     assert after[name] == before[name] > 0
     assert scrape(fresh.port)[name] > before[name]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("duration_s", [0, 1000])
+async def test_a_failing_query_does_not_freeze_the_other_gauges(
+    access: Access, monkeypatch: pytest.MonkeyPatch, duration_s: int
+) -> None:
+    now_s = 0
+
+    async def read_gaps(_connection: object) -> backlog.Gauges:
+        nonlocal now_s
+        now_s += duration_s
+        raise TimeoutError
+
+    async def read_dead(_connection: object) -> backlog.Gauges:
+        return {"dead_letters": 42}
+
+    monkeypatch.setattr(backlog, "time", SimpleNamespace(monotonic=lambda: now_s, time=lambda: 1.0))
+    monkeypatch.setattr(backlog, "read_gaps", read_gaps)
+    monkeypatch.setattr(backlog, "read_dead", read_dead)
+    async with running_service(Settings(), access) as service:
+        read = service.metrics.exposed().get_sample_value
+        await service.backlog.refresh()
+        if duration_s:
+            assert read("postseal_dead_letters") == 0
+            await service.backlog.refresh()
+        assert (read("postseal_dead_letters"), read("postseal_backlog_read_timestamp_seconds")) == (42, 0)
 
 
 def test_request_data_never_reaches_metrics(fresh: Site, seed: int) -> None:
@@ -331,23 +357,23 @@ def test_format_follows_the_accept_header(site: Site) -> None:
 def test_output_is_cached(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(app, "CACHE_S", 1000.0)
     first = site.ask(get("/metrics"))
-    monkeypatch.setattr(Sampler, "sample_backlog", None)
+    monkeypatch.setattr(backlog.Backlog, "refresh", None)
     assert site.ask(get("/metrics")).body == first.body
 
 
 @pytest.mark.anyio
 async def test_a_caller_that_leaves_does_not_cancel_the_scrape(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cancelled read counted as the latest, so a stranger could keep the backlog gauges from changing."""
-    monkeypatch.setattr(status, "BACKLOG_EVERY_S", 1000.0)
-    monkeypatch.setattr(status, "BACKLOG_DEADLINE_S", 30.0)
+    monkeypatch.setattr(backlog, "EVERY_S", 1000.0)
+    monkeypatch.setattr(backlog, "DEADLINE_S", 30.0)
     is_reading, may_end = asyncio.Event(), asyncio.Event()
 
-    async def read_backlog(_connection: object) -> status.Gauges:
+    async def read_gaps(_connection: object) -> backlog.Gauges:
         is_reading.set()
         await may_end.wait()
         return {"streams": 42}
 
-    monkeypatch.setattr(status, "read_backlog", read_backlog)
+    monkeypatch.setattr(backlog, "read_gaps", read_gaps)
     async with running_service(Settings(), access) as service:
         endpoints, request = app.StatusEndpoints(service), SimpleNamespace(scope={"headers": []})
         leaving, staying = (asyncio.create_task(endpoints.metrics(request)) for _ in range(2))

@@ -19,8 +19,8 @@ from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.operation import Operator
 from postseal.registry.streams import NewFloor, Range, StreamName, raise_floor, show_stream
 from postseal.rules.stream import bitmap_to_bytes
+from postseal.service.backlog import READ_GAPS
 from postseal.service.compose import running_service
-from postseal.service.status import READ_GAPS
 from postseal.settings import Settings
 from until import until_async, waits_for_lock
 

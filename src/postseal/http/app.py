@@ -269,7 +269,7 @@ class StatusEndpoints:
     async def _scrape(self, wanted: str) -> Response:
         encode, media_type = choose_encoder(wanted)
         self._service.sampler.sample()
-        await self._service.sampler.sample_backlog()
+        await self._service.backlog.refresh()
         # Encoding reads the files of the other processes, so it runs in a thread.
         response = from_content(await asyncio.to_thread(encode, self._service.metrics.exposed()), media_type, NO_STORE)
         self._scrapes[wanted] = time.monotonic(), response

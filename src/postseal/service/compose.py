@@ -34,6 +34,7 @@ from postseal.registry.counters import Outcomes
 from postseal.registry.operation import Operator
 from postseal.registry.presence import Presence
 from postseal.registry.signing_keys import SigningKeys
+from postseal.service.backlog import Backlog
 from postseal.service.status import Readiness, Sampler, check_key_files, sampling
 from postseal.service.worker import worker_connections
 from postseal.settings import Settings
@@ -66,6 +67,7 @@ class Service:
     kinds: Kinds
     metrics: Metrics
     sampler: Sampler
+    backlog: Backlog
     readiness: Readiness
     outcomes: Outcomes
     nats_key: ServiceKey | None = None
@@ -179,6 +181,7 @@ async def running_service(
         kinds=outbox.kinds,
         metrics=metrics,
         sampler=sampler,
+        backlog=Backlog(metrics, ingest, delivery),
         outcomes=outcomes,
         readiness=Readiness(list(pools.values()), committer, gate, clock, check_keys, admin),
     )

@@ -1,4 +1,4 @@
-"""The status of a running process: the database backlog, metric sampling and the readiness probe."""
+"""The status of a running process: metric sampling and the readiness probe."""
 
 import asyncio
 import math
@@ -7,12 +7,11 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, LiteralString
+from typing import LiteralString
 
 import psycopg
 import structlog
 from prometheus_client import Counter, ProcessCollector
-from psycopg.rows import dict_row
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access, WriteGate
@@ -25,18 +24,13 @@ from postseal.database.migrate import (
     count_pending,
     find_wrong_owner,
 )
-from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Database, describe_error
+from postseal.database.pool import CANNOT_CONNECT, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
-from postseal.delivery.destinations import FAILING
-from postseal.delivery.queue import HEAD
-from postseal.delivery.relay import IS_BLOCKING
-from postseal.delivery.schedule import DUE_PUSHES
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
 from postseal.errors import StartupError, Unavailable
-from postseal.feed import subscriptions
-from postseal.feed.pusher import WEBHOOKS_OVERDUE, Pusher
+from postseal.feed.pusher import Pusher
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
 from postseal.limits import contending
@@ -48,186 +42,10 @@ from postseal.settings import Settings
 from postseal.tasks import SharedTask, repeating
 
 SAMPLE_EVERY_S = 1.0
-BACKLOG_EVERY_S = 15.0
 PROCESS_EVERY_S = 15.0
 """The interval is long because reading /proc takes tens of milliseconds on a busy machine, and blocks requests."""
-BACKLOG_DEADLINE_S = 2.0
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.status")
-
-
-# Row limits keep the backlog queries cheap. Beyond a limit, the figure is a lower bound.
-MAX_STREAMS = 200_000
-MAX_EXPIRED = 10_000
-MAX_TENANTS = 20_000
-MAX_DESTINATIONS = 200_000
-MAX_QUEUED_STREAMS = 2_000
-MAX_SUBSCRIPTIONS = 10_000
-MAX_DEAD = 10_000
-MAX_INTENTS = 10_000
-
-Gauges = dict[str, Any]
-"""Query results by column name. The names are the keys of `Metrics.backlog`."""
-
-LIMIT_TIME: LiteralString = "SET LOCAL statement_timeout = '1s'"
-
-# This scans the table, because an index on the cursors would prevent HOT updates. 200,000 streams take about 0.1 s.
-READ_GAPS: LiteralString = """
-SELECT count(*) AS streams,
-       count(*) FILTER (WHERE has_gaps) AS streams_with_gaps,
-       coalesce(sum(highest - contiguous - bit_count(above)) FILTER (WHERE has_gaps), 0)::bigint AS missing_sequences
-FROM (SELECT contiguous, highest, above, above <> '' AND NOT retired AS has_gaps FROM streams LIMIT %(limit)s) AS s
-"""
-
-# Unlike clock_timestamp(), now() can bound an index scan. Payloads of deliveries have no row in `identities`.
-READ_EXPIRY: LiteralString = """
-WITH of_tenants AS MATERIALIZED (
-    SELECT t.tenant, EXISTS (SELECT FROM holds h WHERE h.tenant = t.tenant) AS on_hold, first.expires_at, i.accepted_at
-    FROM (SELECT tenant FROM tenants ORDER BY tenant LIMIT %(tenants)s) AS t
-    LEFT JOIN LATERAL (
-        SELECT p.expires_at FROM payloads p WHERE p.tenant = t.tenant AND p.expires_at <= now()
-        ORDER BY p.expires_at LIMIT 1
-    ) AS first ON true
-    LEFT JOIN LATERAL (
-        SELECT p.stream, p.sequence FROM payloads p WHERE p.tenant = t.tenant AND p.expires_at > now()
-        ORDER BY p.expires_at LIMIT 1
-    ) AS next ON true
-    LEFT JOIN identities i ON i.tenant = t.tenant AND i.stream = next.stream AND i.sequence = next.sequence
-), counted AS (
-    SELECT FROM of_tenants o
-    CROSS JOIN LATERAL (
-        SELECT FROM payloads p WHERE p.tenant = o.tenant AND p.expires_at <= now() ORDER BY p.expires_at LIMIT %(limit)s
-    ) AS p
-    WHERE NOT o.on_hold AND o.expires_at IS NOT NULL
-    LIMIT %(limit)s
-)
-SELECT coalesce(max(extract(epoch FROM now() - accepted_at)), 0)::float8 AS oldest_payload_age_s,
-       count(*) FILTER (WHERE on_hold) AS tenants_on_hold,
-       (SELECT count(*) FROM counted) AS expired_payloads,
-       coalesce(extract(epoch FROM now() - min(expires_at) FILTER (WHERE NOT on_hold)), 0)::float8 AS expired_age_s
-FROM of_tenants
-"""
-
-READ_LAG: LiteralString = """
-SELECT coalesce(max(lag), 0) AS subscription_lag,
-       coalesce(extract(epoch FROM clock_timestamp() - min(behind_since)), 0)::float8 AS subscription_lag_s,
-       (
-           SELECT count(*)
-           FROM webhooks w JOIN subscription_cursors c USING (tenant, project, subscription)
-           JOIN feeds f USING (tenant, project)
-           WHERE w.failing_since IS NOT NULL AND c.position < f.head
-       ) AS failing_webhooks
-FROM ({subscriptions} LIMIT %(limit)s) AS described
-""".replace("{subscriptions}", subscriptions.DESCRIBE)
-
-# A move that ends between the switch and the activation shows only in the target, as `arriving`.
-READ_PAUSE: LiteralString = """
-SELECT coalesce(extract(epoch FROM clock_timestamp() - min(since)), 0)::float8 AS tenant_pause_s
-FROM (SELECT since FROM fences WHERE state IN ('leaving', 'arriving', 'deleting') LIMIT %(limit)s) AS paused
-"""
-
-
-async def read_backlog(connection: Connection) -> Gauges:
-    """Read the inbound backlog. Each statement times out after one second."""
-    await connection.execute(LIMIT_TIME)
-    gaps = await _one_row(connection, READ_GAPS, {"limit": MAX_STREAMS})
-    pause = await _one_row(connection, READ_PAUSE, {"limit": MAX_TENANTS})
-    await connection.execute(f"SELECT {SET_PLANS}")
-    expiry = await _one_row(connection, READ_EXPIRY, {"limit": MAX_EXPIRED, "tenants": MAX_TENANTS})
-    lag = await _one_row(connection, READ_LAG, {"limit": MAX_SUBSCRIPTIONS})
-    return gaps | pause | expiry | lag
-
-
-# Each destination has counters, so no delivery is read.
-READ_PENDING: LiteralString = """
-SELECT coalesce(sum(d.highest - h.settled), 0)::bigint AS pending,
-       coalesce(sum(d.highest - h.settled) FILTER (WHERE d.disabled_at IS NOT NULL), 0)::bigint AS paused,
-       count(*) FILTER (WHERE {failing}) AS failing_destinations
-FROM (SELECT tenant, stream, highest, disabled_at FROM destinations LIMIT %(limit)s) AS d
-JOIN destination_health h USING (tenant, stream)
-""".replace("{failing}", FAILING)
-
-# An abandoned intent has no age, because it would hide every later stall. Abandoned intents can also fill the
-# sample, so new and blocked intents are sampled again through their partial indexes.
-READ_INTENTS: LiteralString = """
-SELECT count(*) AS intents, coalesce(extract(epoch FROM clock_timestamp() - least(
-    min(created_at),
-    (SELECT min(created_at) FROM (SELECT created_at FROM intents WHERE code IS NULL LIMIT %(limit)s) AS fresh),
-    (SELECT min(created_at) FROM (SELECT created_at FROM intents WHERE {is_blocking} LIMIT %(limit)s) AS blocked)
-)), 0)::float8 AS intent_age_s
-FROM (
-    (SELECT CASE WHEN isfinite(due_at) OR {is_blocking} THEN created_at END AS created_at FROM intents LIMIT %(limit)s)
-    UNION ALL
-    SELECT (SELECT created_at FROM broadcasts WHERE (tenant, number) = (q.tenant, q.number) AND request IS NOT NULL)
-    FROM (SELECT tenant, number FROM broadcast_queue LIMIT %(limit)s) AS q
-) AS counted
-""".replace("{is_blocking}", IS_BLOCKING)
-
-# Time during which a receiver asked for a pause does not count.
-# A failing destination gets only rare probes, so its wait starts at the last one.
-# The head of a slow ordered destination is nearly always in flight, so the delivery behind the head counts too.
-# A failing destination is exempt from that rule, because a retry would show the whole backoff as a wait.
-# The last quarter of the sample takes one destination per tenant, so that one tenant cannot hide all the others.
-READ_OVERDUE: LiteralString = """
-WITH RECURSIVE streams AS (
-    (SELECT tenant, stream, 1 AS number FROM queue WHERE mode = 'push' ORDER BY tenant, stream LIMIT 1)
-    UNION ALL
-    SELECT n.tenant, n.stream, s.number + 1
-    FROM streams s
-    CROSS JOIN LATERAL (
-        SELECT q.tenant, q.stream FROM queue q
-        WHERE q.mode = 'push' AND (q.tenant, q.stream)
-            > (s.tenant, CASE WHEN s.number < %(limit)s * 3 / 4 THEN s.stream ELSE 9223372036854775807 END)
-        ORDER BY q.tenant, q.stream LIMIT 1
-    ) AS n
-)
-SELECT coalesce(greatest(extract(epoch FROM clock_timestamp() - min(greatest(
-           first.due_at, h.paused_until, CASE WHEN h.failing_since IS NOT NULL THEN h.last_failure_at END
-       ))), 0), 0)::float8 AS overdue_s
-FROM (SELECT * FROM streams LIMIT %(limit)s) AS s
-CROSS JOIN LATERAL (
-    SELECT * FROM destinations d
-    WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream AND d.disabled_at IS NULL
-    ORDER BY d.stream LIMIT 1
-) AS d
-JOIN destination_health h ON h.tenant = ANY (ARRAY[s.tenant]) AND h.stream = s.stream
-CROSS JOIN LATERAL (
-    {due_pushes}
-    UNION ALL
-    SELECT behind.stage, behind.due_at
-    FROM ({head}) AS head
-    CROSS JOIN LATERAL (
-        SELECT q.stage, q.due_at FROM queue q
-        WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.sequence > head.sequence ORDER BY q.sequence LIMIT 1
-    ) AS behind
-    WHERE head.stage = 'leased' AND h.failing_since IS NULL
-) AS first
-""".replace("{due_pushes}", DUE_PUSHES).replace("{head}", HEAD)
-
-READ_DEAD: LiteralString = """
-SELECT count(*) AS dead_letters FROM (
-    SELECT FROM settlements WHERE state = 'dead' ORDER BY tenant, project, settled_at LIMIT %(limit)s
-) AS counted
-"""
-
-
-async def read_outbound_backlog(connection: Connection) -> Gauges:
-    """Read the outbound backlog as the delivery role. Each statement times out after one second."""
-    await connection.execute(LIMIT_TIME)
-    pending = await _one_row(connection, READ_PENDING, {"limit": MAX_DESTINATIONS})
-    intents = await _one_row(connection, READ_INTENTS, {"limit": MAX_INTENTS})
-    await connection.execute(f"SELECT {SET_PLANS}")
-    overdue = await _one_row(connection, READ_OVERDUE, {"limit": MAX_QUEUED_STREAMS})
-    statement = WEBHOOKS_OVERDUE.format(scope="LIMIT %(limit)s")
-    webhooks = await _one_row(connection, statement, {"limit": MAX_SUBSCRIPTIONS})
-    overdue["overdue_s"] = max(overdue["overdue_s"], webhooks["overdue_s"])
-    dead_letters = await _one_row(connection, READ_DEAD, {"limit": MAX_DEAD})
-    return pending | intents | overdue | dead_letters
-
-
-async def _one_row(connection: Connection, statement: LiteralString, bounds: dict[str, int]) -> Gauges:
-    [row] = await (await connection.cursor(row_factory=dict_row).execute(statement, bounds)).fetchall()
-    return row
 
 
 @dataclass(slots=True)
@@ -247,8 +65,6 @@ class Sampler:
     failover_risk: str | None = None
     _totals: dict[Counter, float] = field(default_factory=dict[Counter, float])
     _process: ProcessCollector = field(default_factory=lambda: ProcessCollector(registry=None))
-    _reading: asyncio.Lock = field(default_factory=asyncio.Lock)
-    _read_at_s: float = -math.inf
     _process_at_s: float = -math.inf
 
     def watch(self, worker: Worker, pool: Database) -> None:
@@ -277,22 +93,6 @@ class Sampler:
             self._advance(self.metrics.sweeps_failed, sweeper.counts.failed)
         self._sample_database()
         self._sample_process()
-
-    async def sample_backlog(self) -> None:
-        """Update the backlog gauges, at most once per BACKLOG_EVERY_S. After a failure they keep their values."""
-        async with self._reading:
-            now_s = time.monotonic()
-            if now_s - self._read_at_s < BACKLOG_EVERY_S:
-                return
-            self._read_at_s = now_s
-            with logging_errors("backlog_not_read"):
-                async with asyncio.timeout(BACKLOG_DEADLINE_S):
-                    gauges = await self.pools[Pool.INGEST].transact(read_backlog, tenant=None, kind=OPTIONAL)
-                    delivery = self.pools[Pool.DELIVERY]
-                    gauges |= await delivery.transact(read_outbound_backlog, tenant=None, kind=OPTIONAL)
-                self.metrics.backlog_read_at.set(time.time())
-                for name, value in gauges.items():
-                    self.metrics.backlog[name].set(value)
 
     def _sample_ingest(self) -> None:
         metrics = self.metrics

@@ -36,7 +36,7 @@ from postseal.delivery.relay import Relay
 from postseal.errors import AdminError, Reason, Refused, Unavailable
 from postseal.registry.operation import Operator
 from postseal.registry.signing_keys import PemFolder, SigningFailed
-from postseal.service.status import read_outbound_backlog
+from postseal.service.backlog import read_intents
 from postseal.service.worker import composed_worker
 from postseal.settings import Settings
 from postseal.wire.envelope import canonical_json
@@ -390,7 +390,7 @@ async def test_unsigned_commands_are_counted_listed_and_cancelled_with_the_queue
             (second.broadcast, 1),
             (first.broadcast, 1),
         ]
-        gauges = await outbox.database.transact(read_outbound_backlog, tenant=None)
+        gauges = await outbox.database.transact(read_intents, tenant=None)
         assert (gauges["intents"], gauges["intent_age_s"] > 0) == (4, True)
         assert (await pending.cancel_all(operator, pending.PendingDeliveries())).cancelled == 2
     await drain(outbox)

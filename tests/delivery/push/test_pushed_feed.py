@@ -32,7 +32,7 @@ from postseal.feed.pusher import Pusher
 from postseal.fleet import alert_rules
 from postseal.registry.operation import Operator
 from postseal.rules.delivery import AttemptResult, Code
-from postseal.service.status import read_backlog
+from postseal.service.backlog import read_lag
 from postseal.service.worker import composed_worker, running_worker
 from turns import record_turns
 from until import LoopClock, until_async
@@ -201,7 +201,7 @@ async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project
         assert sum(delays) > 3600
         status = await project.status()
         assert (status.lag, status.failures, status.last_code, status.last_status) == (27, 24, "status_4xx", 404)
-        assert (await project.service.ingest.transact(read_backlog, tenant=None))["failing_webhooks"] == 1
+        assert (await project.service.ingest.transact(read_lag, tenant=None))["failing_webhooks"] == 1
         await project.drain()
     assert positions(receiver)[:25] == [[1, 2, 3]] * 3 + [[1]] * 22
     assert list(itertools.chain(*positions(receiver)[24:])) == list(range(1, 28))

@@ -21,8 +21,8 @@ from postseal.delivery.worker import Worker
 from postseal.errors import Unavailable
 from postseal.logs import Throttle
 from postseal.rules.delivery import AttemptResult, Code
+from postseal.service.backlog import read_intents, read_overdue
 from postseal.service.compose import Service, running_service
-from postseal.service.status import read_outbound_backlog
 from postseal.service.worker import running_worker
 from postseal.settings import Settings
 from until import until_async
@@ -103,7 +103,7 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
         )
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
-        await service.sampler.sample_backlog()
+        await service.backlog.refresh()
         assert shown(service, "pending_deliveries") == 3 + 2 + 4 + 5
         assert shown(service, "paused_deliveries") == 4
         assert shown(service, "failing_destinations") == 1
@@ -121,7 +121,7 @@ async def test_an_intent_that_waits_for_an_earlier_one_has_an_age(access: Access
             "INSERT INTO intents (tenant, project, destination, idempotency_key, data, created_at, due_at, code) VALUES"
             " ('acme', 'apollo', 'erp', 'key:0001', '{}', now() - interval '1 h', 'infinity', 'destination_full')"
         )
-    assert (await database.transact(read_outbound_backlog, tenant=None))["intent_age_s"] >= 3600
+    assert (await database.transact(read_intents, tenant=None))["intent_age_s"] >= 3600
 
 
 @pytest.mark.parametrize("tried_s", [0, 1_800])
@@ -134,7 +134,7 @@ async def test_a_failing_destination_is_overdue_only_since_its_last_attempt(
     sql(access, failing + " * interval '1 s'", [tried_s])
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
-        await service.sampler.sample_backlog()
+        await service.backlog.refresh()
         assert tried_s <= (shown(service, "overdue_seconds") or 0) < tried_s + 1_800
 
 
@@ -152,7 +152,7 @@ async def test_deliveries_behind_a_slow_ordered_push_are_overdue(access: Access,
             owner.execute("UPDATE destination_health SET failing_since = now() - interval '1 h'")
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
-        await service.sampler.sample_backlog()
+        await service.backlog.refresh()
         assert ((shown(service, "overdue_seconds") or 0) >= 3600) != is_failing
 
 
@@ -160,7 +160,7 @@ async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Pat
     make_destination(access, queued=3, stage="retry", due_in_s=3600)
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
-        await service.sampler.sample_backlog()
+        await service.backlog.refresh()
         assert [shown(service, name) for name in ("overdue_seconds", "dead_letters", "intents")] == [0, 0, 0]
 
 
@@ -168,7 +168,7 @@ async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Pat
 async def test_a_webhook_within_the_row_limit_counts_as_overdue(
     access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_rows: int
 ):
-    monkeypatch.setattr("postseal.service.status.MAX_SUBSCRIPTIONS", max_rows)
+    monkeypatch.setattr("postseal.service.backlog.MAX_SUBSCRIPTIONS", max_rows)
     make_destination(access, queued=1, stage="retry", due_in_s=3600)
     with as_owner(access) as owner:
         owner.execute("""
@@ -180,7 +180,7 @@ async def test_a_webhook_within_the_row_limit_counts_as_overdue(
         """)
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
-        await service.sampler.sample_backlog()
+        await service.backlog.refresh()
         assert ((shown(service, "overdue_seconds") or 0) >= 3600) == bool(max_rows)
 
 
@@ -225,17 +225,17 @@ async def test_a_worker_without_connections_is_reported_but_the_process_stays_re
 async def test_abandoned_intents_hide_no_stall(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, code: str | None
 ):
-    monkeypatch.setattr("postseal.service.status.MAX_INTENTS", 1)
+    monkeypatch.setattr("postseal.service.backlog.MAX_INTENTS", 1)
     insert_intent(access, code="expired", due_at="infinity")
     insert_intent(access, code=code, created_at="2020-01-01Z")
-    assert (await database.transact(read_outbound_backlog, tenant=None))["intent_age_s"] >= 3600
+    assert (await database.transact(read_intents, tenant=None))["intent_age_s"] >= 3600
 
 
 async def test_one_tenants_destinations_do_not_fill_the_sample(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.service.status.MAX_QUEUED_STREAMS", 4)
+    monkeypatch.setattr("postseal.service.backlog.MAX_QUEUED_STREAMS", 4)
     for name in "abcd":
         make_destination(access, name, queued=1, stage="retry", due_in_s=3600)
     make_destination(access, tenant="zeta", queued=1, due_in_s=-600)
-    assert (await database.transact(read_outbound_backlog, tenant=None))["overdue_s"] >= 600
+    assert (await database.transact(read_overdue, tenant=None))["overdue_s"] >= 600
