@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 from hostile import answer, between, listening
-from plane import Opened, Plane, send, set_url
+from plane import PROJECT, Opened, Plane, send, set_url
 
 from postseal.device import Device, Event, outbox, sync
+from postseal.device.batches import Verdict
 from postseal.errors import EventInvalid, Unreachable
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
@@ -48,6 +49,30 @@ def test_events_of_an_unknown_kind_wait_and_then_arrive_once_in_order(
     assert list(map(float, readings(plane, "celsius"))) == values
     assert plane.cursor("sensor") == (12, 12)
     assert device.outbox.unknown_kinds() == {"acme.later"}
+
+
+def test_events_of_a_new_kind_wait_until_the_device_returns_to_their_project(
+    service: Plane, tmp_path: Path, opened: Opened
+):
+    (plane := service.with_tenant(PROJECT, "zeus")).enrol(home := tmp_path / "home", "sensor", PROJECT, "zeus")
+    device = opened(home)
+    for project in (PROJECT, "zeus"):
+        device.send(KIND, {}, project=project)
+    device.sync()
+    plane.enrol(home, "sensor", PROJECT, adds_key=True)
+    define(plane)
+    assert opened(home).sync().acknowledged == 1
+    assert [entry.project for entry in device.outbox.entries("rejected")] == ["zeus"]
+    assert device.outbox.unknown_kinds() == set()
+
+    plane.enrol(home, "sensor", PROJECT, "zeus", adds_key=True)
+    assert opened(home).sync().acknowledged == 1
+
+
+def test_a_refusal_keeps_the_reason_of_a_newer_service():
+    refusal = Verdict(type="/problems/over_quota", reason="over_quota", detail="raise the quota").refusal()
+    assert refusal
+    assert refusal.detail == "over_quota: raise the quota"
 
 
 def test_a_sync_fails_if_it_cannot_send_the_events_that_it_has_requeued(

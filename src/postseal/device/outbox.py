@@ -85,6 +85,7 @@ class Stream:
 _STREAMS: Final = "SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams"
 _DELETE: Final = "DELETE FROM events WHERE id = :id"
 _HAS_LEFT: Final = "EXISTS (SELECT 1 FROM streams s WHERE s.project = events.project AND NOT open)"
+_AWAITS_KIND: Final = f"state = 'rejected' AND reason = 'kind_unknown' AND NOT {_HAS_LEFT}"
 _RETAINS: Final = "EXISTS (SELECT 1 FROM events WHERE project = streams.project AND state = 'acknowledged')"
 _UNBLOCK_LEFT: Final = f"""
     UPDATE streams SET blocked = NULL
@@ -359,8 +360,8 @@ class Outbox:
         self._store.shrink(has_floor=False)
 
     def unknown_kinds(self) -> set[str]:
-        """Return the kinds that rejected events are waiting for."""
-        select = "SELECT DISTINCT detail FROM events WHERE state = 'rejected' AND reason = 'kind_unknown'"
+        """Return the kinds that rejected events are waiting for, in projects that the device has not left."""
+        select = f"SELECT DISTINCT detail FROM events WHERE {_AWAITS_KIND}"  # noqa: S608 - a constant
         # `id > 0` leaves out an index entry whose id is damaged, as `entries` does.
         compare = """
             SELECT total(rejected) = (SELECT count(*) FROM events WHERE state = 'rejected' AND id > 0) FROM streams"""
@@ -371,7 +372,7 @@ class Outbox:
 
     def retry_kind(self, kind: str) -> None:
         """Queue the events that were waiting for `kind`, oldest first."""
-        self._retry_selected("WHERE state = 'rejected' AND reason = 'kind_unknown' AND detail = ?", kind)
+        self._retry_selected(f"WHERE {_AWAITS_KIND} AND detail = ?", kind)
 
     @retry_repaired
     @hides_locals
