@@ -144,7 +144,7 @@ def test_a_settlement_under_a_slow_clock_keeps_its_payload(access: Access):
 def test_redrive_clears_the_payload_expiry(access: Access):
     orders = new_recipient(access)
     [delivery] = orders.kill()
-    assert expiries_set(access, default_s=0) == 1
+    assert expiries_set(access, default_s=DAY_S) == 1
     assert redriven(orders, delivery)
     assert swept(access) == Swept(0, "")
     assert orders.rows("expires_at", "payloads") == [(None,)]
@@ -164,11 +164,22 @@ def test_a_dead_letter_without_payload_is_not_redriven(access: Access):
         return await redrive_some(connection, "acme", "apollo", DeadFilter(), budget=2, limit=1)
 
     assert not redriven(orders, gone)
-    with pytest.raises(AdminError, match="the payload has expired and was deleted"):
+    with pytest.raises(AdminError, match="the payload has expired"):
         run_operation(access, redrive, RedriveOne("apollo", str(gone)))
     assert transact(access, rest, Part.ADMIN) == 1
     assert orders.rows("sequence", "queue") == [(2,)]
     assert orders.rows("sequence", "settlements") == [(1,)]
+
+
+def test_only_a_legal_hold_lets_an_expired_payload_be_redriven_before_the_sweep(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.kill()
+    assert expiries_set(access, default_s=0) == 1
+    hold(access, new_recipient(access, tenant="beta").tenant)
+    with pytest.raises(AdminError, match="the payload has expired"):
+        run_operation(access, redrive, RedriveOne("apollo", str(delivery)))
+    hold(access, "acme")
+    assert redriven(orders, delivery)
 
 
 def test_unexpired_payloads_are_kept(access: Access):

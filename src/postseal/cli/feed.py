@@ -124,7 +124,7 @@ async def _print_feed(
         position, check, is_down = page.next, page.check, False
         needs_hint = needs_hint and not any(item.type == "event" for item in page.items)
         if needs_hint and position >= head:
-            say("no event matches so far: check the names with `postseal device list` and `postseal kind list`")
+            say("no retained event matches so far. For the names, see `postseal device list` and `postseal kind list`")
             needs_hint = False
         await asyncio.sleep(POLL_S if follow and position == page.head else 0)
 

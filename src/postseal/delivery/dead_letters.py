@@ -285,7 +285,8 @@ WHERE s.state = 'dead' AND s.project = %(project)s
 """.replace("{named}", NAMED)
 _HAS_PAYLOAD: LiteralString = """
       AND (
-          SELECT true FROM payloads p
+          SELECT p.expires_at <= now() IS NOT TRUE OR EXISTS (SELECT FROM holds h WHERE h.tenant = p.tenant)
+          FROM payloads p
           WHERE p.tenant = s.tenant AND p.stream = s.stream AND p.sequence BETWEEN s.sequence AND s.sequence
           ORDER BY p.sequence LIMIT 1
       )
@@ -452,7 +453,7 @@ async def redrive_one(
 ) -> Redriven | None:
     """Queue a dead letter for `budget` more attempts. Call this before taking any lock.
 
-    Returns None if the project has no such dead letter, its payload was deleted or its device is retired. The delivery
+    Returns None if the project has no such dead letter, its payload has expired or its device is retired. The delivery
     keeps its attempt history and its expiry.
     """
     parameters = {"tenant": tenant, "project": project, "delivery": delivery}
@@ -536,7 +537,7 @@ async def redrive(operator: Operator, request: RedriveOne) -> Redriven:
 async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
     """Send all matching dead letters again, up to 100,000 per project.
 
-    A dead letter stays dead if its payload was deleted or its device is retired.
+    A dead letter stays dead if its payload has expired or its device is retired.
     """
     budget = request.budget or operator.settings.attempt_limit
     change = partial(redrive_some, budget=budget)
@@ -664,9 +665,7 @@ async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminErr
     elif found.state == "dead":
         if await operator.execute(FIND_ONE + _HAS_PAYLOAD, project=request.project, delivery=UUID(request.delivery)):
             return AdminError(Reason.CONFLICT, "the delivery's last attempt failed during this call: repeat the call")
-        return AdminError(
-            Reason.CONFLICT, "the payload has expired and was deleted: enqueue a new delivery, and dismiss this one"
-        )
+        return AdminError(Reason.CONFLICT, "the payload has expired: enqueue a new delivery, and dismiss this one")
     elif found.state == "pending":
         advice = "the delivery is pending: use `postseal delivery send-now`"
     else:
