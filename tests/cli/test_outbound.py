@@ -610,6 +610,13 @@ def test_the_login_of_a_dropped_role_is_void_until_it_is_allowed_again(outbound:
         assert "valid" in outbound("login", "list", "acme").text
 
 
+def test_the_list_warns_of_a_login_that_cannot_insert(outbound: Cli, access: Access) -> None:
+    with new_application(access) as application, as_owner(access) as owner:
+        application.allow()
+        owner.execute(f'REVOKE {access.prefix}_enqueue FROM "{application.login}"'.encode())
+        assert "cannot insert intents" in outbound("login", "list", "acme").err
+
+
 def test_a_command_for_a_moved_tenant_says_where_to_run_it(outbound: Cli, access: Access) -> None:
     with as_owner(access) as owner:
         owner.execute("INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 1)")

@@ -92,6 +92,21 @@ def test_pg_dump_carries_a_login_to_another_cluster(access: Access, application:
 
 
 @pytest.mark.anyio
+async def test_a_move_needs_a_working_login_to_work_in_the_target(
+    access: Access, application: Application, elsewhere: Access
+):
+    await number_cell(elsewhere, 1)
+    cells = Cells(access, elsewhere, Settings())
+    execute(elsewhere, f'CREATE ROLE "{application.login}" LOGIN')
+    with pytest.raises(AdminError, match=f"{application.login} cannot insert intents in cell 1"):
+        await cells.move()
+    assert cells.active() == [access]
+    execute(access, f'ALTER ROLE "{application.login}" NOLOGIN')
+    await cells.move()
+    assert cells.active() == [elsewhere]
+
+
+@pytest.mark.anyio
 async def test_a_move_needs_the_role_in_both_cells(access: Access, application: Application, elsewhere: Access):
     await number_cell(elsewhere, 1)
     cells = Cells(access, elsewhere, Settings())

@@ -173,7 +173,7 @@ def delete_tenant(
     with _reporting_pause(message), session.access(as_owner=True) as access:
         logins = run_until_signal(run(access))
     if logins:
-        say(f"Drop these database logins, unless another tenant uses them: {', '.join(logins)}.")
+        say(f"Drop these database logins, unless another tenant or cell uses them: {', '.join(logins)}.")
     say(
         f"Remove the tenant's signing keys from {folder_of(session.settings) / tenant} on this cell's machines, and "
         "its archive files. Keep any file that another cell reads. If the tenant has moved, copy its files first."

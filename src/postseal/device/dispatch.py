@@ -167,8 +167,8 @@ class Dispatcher:
             if not self._conditions.get("signing keys"):  # That condition has the better advice.
                 problem = "a command is signed by a key that this device does not trust"
                 advice = (
-                    "If the key was revoked, ask an operator to cancel the command and send it again "
-                    "with a new idempotency key."
+                    "If the key was revoked, ask an operator to cancel the command. "
+                    "If the command has not run yet, the operator can send it again with a new idempotency key."
                 )
                 self.failures.report(delivery, "delivery_untrusted", problem, advice)
             report.deferred += 1  # A later key set may include the key.

@@ -39,6 +39,7 @@ from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
 from postseal.registry.operation import record_event
 from postseal.registry.retention import is_on_hold
 from postseal.registry.signing_keys import PemFolder, SigningFailed, folder_of, path_of
+from postseal.registry.tenants import CAN_INSERT
 from postseal.settings import Settings
 
 DRAIN_S = 30.0
@@ -625,6 +626,11 @@ async def _check_logins(source: Cell, target: Cell) -> None:
             )
         if not await target.query("SELECT 1 FROM pg_roles WHERE rolname = %(login)s", login=login):
             raise conflict(f"The target lacks a role. Create the login {login} in cell {target.number}, and repeat.")
+        if await source.query(CAN_INSERT, login=login) and not await target.query(CAN_INSERT, login=login):
+            raise conflict(
+                f"The login {login} cannot insert intents in cell {target.number}. Give it LOGIN and INHERIT there, "
+                "grant it that cell's enqueue role (postseal_enqueue by default), and repeat."
+            )
     for login, tenant in sorted(theirs - ours):
         if (login, source.tenant) in ours:
             raise conflict(

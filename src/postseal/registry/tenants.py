@@ -181,7 +181,7 @@ WHERE pg_has_role(%(login)s::name, oid, 'MEMBER')
   ))
 """
 CAN_INSERT: LiteralString = """
-SELECT FROM pg_roles WHERE rolname = %(login)s AND rolcanlogin AND has_any_column_privilege(oid, 'intents', 'INSERT')
+SELECT 1 FROM pg_roles WHERE rolname = %(login)s AND rolcanlogin AND has_any_column_privilege(oid, 'intents', 'INSERT')
 """
 INSERT_LOGIN: LiteralString = """
 INSERT INTO enqueue_logins (login, tenant, projects, role)
@@ -215,6 +215,14 @@ async def _delete_login(operator: Operator, request: LoginName) -> int:
         ) from None
 
 
+async def _warn_if_unusable(operator: Operator, login: str) -> None:
+    if not await operator.execute(CAN_INSERT, login=login):
+        operator.warnings.add(
+            f"login {login!r} cannot insert intents: give it LOGIN and INHERIT, and then grant it the role "
+            f"{operator.settings.role_prefix}_enqueue. Allowing a group does not allow its members"
+        )
+
+
 def _show_login(login: Document) -> str:
     return f"login {login['login']} may insert intents for {', '.join(login['projects'])} of tenant {login['tenant']}"
 
@@ -227,11 +235,7 @@ async def allow_login(operator: Operator, request: NewLogin) -> Login:
     cursor = await operator.connection.execute(OTHER_TENANTS, [request.login, operator.tenant])
     if others := ", ".join([tenant async for (tenant,) in cursor]):
         operator.warnings.add(f"login {request.login!r} may also insert intents for other tenants ({others})")
-    if not await operator.execute(CAN_INSERT, request):
-        operator.warnings.add(
-            f"login {request.login!r} cannot insert intents yet: give it LOGIN and INHERIT, and then grant it the role "
-            f"{operator.settings.role_prefix}_enqueue. Allowing a group does not allow its members"
-        )
+    await _warn_if_unusable(operator, request.login)
     if await operator.execute(FIND_WIDER_PRIVILEGES, request):
         operator.warnings.add(
             f"login {request.login!r} is not confined to these projects, because it can create schemas or use "
@@ -254,6 +258,9 @@ async def list_logins(operator: Operator, _: Request) -> LoginList:
             "a void login cannot insert intents, because its role was dropped, renamed, or missing in a restore: "
             "run `postseal login disallow`, or create the role and run `postseal login allow`"
         )
+    for each in logins:
+        if each.state == "valid":
+            await _warn_if_unusable(operator, each.login)
     return LoginList(logins)
 
 

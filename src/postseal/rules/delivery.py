@@ -68,7 +68,7 @@ ADVICE: Final[dict[str, str]] = {
     Code.DEFERRED: "the device postponed the command: see its own log",
     Code.UNTRUSTED: (
         "the device does not trust the signing key: if the key was revoked, "
-        "cancel or dismiss the command and send it again with a new idempotency key"
+        "cancel or dismiss the command and send it again with a new idempotency key, unless it has already run"
     ),
     Code.LEASE_EXPIRED: "the worker or the device crashed or hung during the attempt: see its log",
 }
