@@ -75,7 +75,7 @@ def wait_until_ready(port: int = 8080) -> None:
     wait_for(lambda: succeeds(INSIDE, "curl", "--fail", f"http://127.0.0.1:{port}/readyz"))
 
 
-def test_compose_keeps_its_data_when_the_container_is_killed_and_replaced(folder: Path):
+def test_compose_keeps_its_data_after_a_kill_and_restores_a_backup(folder: Path):
     compose = (INSIDE, "docker-compose")
     with running(*PODMAN, "system", "service", "--time=0", os.environ["DOCKER_HOST"]):
         wait_for((folder / "podman.sock").exists)
@@ -89,6 +89,14 @@ def test_compose_keeps_its_data_when_the_container_is_killed_and_replaced(folder
         assert "acme" in run(*PODMAN, "exec", container, "postseal", "tenant", "list")
         run(*compose, "stop")
         assert run(*PODMAN, "wait", container).strip() == "0"
+
+        command = (*compose, "run", "--rm", "-T", "postseal")
+        run(*command, "tenant", "create", "later", input="")
+        run(INSIDE, "sh", "-ec", DOCKER + STEPS["restore"], input="")
+        tenants = run(*command, "tenant", "list", input="")
+        assert ("acme" in tenants, "later" in tenants) == (True, False)
+        run(*compose, "up", "--detach")
+        wait_until_ready()
         run(*compose, "down")
 
 

@@ -246,3 +246,27 @@ def test_proxy_waits_for_the_longest_poll(server: Server, url: str):
 def test_repeating_the_database_step_keeps_the_owners_password(server: Server):
     server.shell(f"set +e\n{STEPS['database']}")
     assert "up to date" in server.shell("postseal migrate")
+
+
+def test_restoring_a_mistyped_backup_changes_nothing(server: Server):
+    server.shell(f"set +e\nBACKUP=/var/backups/postseal/typo\n{STEPS['restore']}")
+    server.shell("systemctl is-active postseal")
+    assert "acme" in server.shell("postseal tenant list")
+
+
+def test_unreadable_signing_keys_do_not_stop_other_requests(server: Server):
+    server.shell("chown root /var/lib/postseal/signing/acme/*; systemctl restart postseal")
+    try:
+        server.shell("ready https://localhost/healthz")
+        assert "signing key" in server.shell("curl -sS https://localhost/readyz")
+        assert server.status("https://localhost/v1/admin/devices") == 401
+        assert "must own the file" in server.shell("postseal key rotate acme 2>&1 || :")
+    finally:
+        server.shell("chown postseal /var/lib/postseal/signing/acme/*; ready https://localhost/readyz")
+
+
+@pytest.mark.parametrize("unit", ["caddy", "postgresql@15-main"])
+def test_the_proxy_and_the_database_restart_after_a_crash(server: Server, unit: str):
+    server.shell(f"systemctl kill --kill-whom=main --signal=KILL {unit}")
+    wait_for(lambda: server.shell(f"systemctl show -P NRestarts {unit}") != "0\n")
+    server.shell("ready https://localhost/readyz")

@@ -86,6 +86,7 @@ def test_a_wrong_setting_fails_startup(
 @pytest.mark.parametrize(
     ("statement", "message"),
     [
+        ("DROP SCHEMA postseal CASCADE", "no postseal schema.*`postseal restore`"),
         ("DELETE FROM schema_migrations", "schema is older than this release: run `postseal migrate`"),
         ("INSERT INTO schema_migrations VALUES (9999, 'later')", "version 9999, newer than .*: upgrade postseal"),
         ("ALTER DATABASE {} SET synchronous_commit = off", "synchronous_commit off, so commits can be lost"),

@@ -117,6 +117,11 @@ def require_current_schema(connection: psycopg.Connection, prefix: str) -> None:
     _require_utf8(connection)
     if connection.execute(FIND_RESTORE_MARKER).rowcount:
         raise StartupError(RESTORE_UNFINISHED)
+    if not has_own_schema(connection, prefix):
+        raise StartupError(
+            "The database has no postseal schema. If it should have data, check `database_url` or run "
+            "`postseal restore`. For a new installation, run `postseal migrate`."
+        )
     if pending(connection, prefix):
         raise StartupError(SCHEMA_OLDER)
 

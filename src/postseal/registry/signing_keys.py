@@ -151,6 +151,8 @@ class PemFolder:
         except (OSError, ValueError) as error:
             # These messages never quote the file's content.
             why = error.strerror if isinstance(error, OSError) else str(error)
+            if isinstance(error, PermissionError):
+                why = f"{why}. The user that runs postseal must own the file and its folder"
             _log.warning("signing_key_not_used", file=str(path), why=why)
             raise SigningFailed(EnqueueCode.SIGNING_FAILED, f"{path} cannot be used: {why}") from None
         return ed25519.expand_seed(seed)
