@@ -230,11 +230,17 @@ def test_an_outage_is_not_reported_as_a_rate_limit(plane: Plane, device: Device,
     assert [each.subject for each in device.status().conditions] == ["receiving"]
 
 
-def test_short_polls_after_a_throttled_request_are_reported(plane: Plane, device: Device):
+def test_short_polls_last_only_if_requests_are_throttled_again(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a gateway's 503 during a switchover turned long polls off for ten minutes."""
+    monkeypatch.setattr(claims, "FIRST_SHORT_POLLS_S", 0.0)
+
     def throttle_another(request: bytes) -> None:
         if b'"wait":1' in request:
             device._workers.session.throttled_s = uptime_s()
 
     with gateway(plane, device, throttle_another):
-        device._workers.receiver.receive(print, wait_s=1, stop=threading.Event(), in_threads=True)
-    assert [each.code for each in device.status().conditions] == ["commands_delayed"]
+        for expected in ([], ["commands_delayed"]):
+            device._workers.receiver.receive(print, wait_s=1, stop=threading.Event(), in_threads=True)
+            assert [each.code for each in device.status().conditions] == expected

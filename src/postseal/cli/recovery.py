@@ -47,7 +47,7 @@ WENT_BACK = (
     "A restore or failover was detected at {}. The latest changes may be lost.\n"
     "Check recent legal holds and revocations at once, and repeat any that are missing.\n"
     "Destinations skip the sequences that receivers may have seen. Enqueue lost deliveries again.\n"
-    "This message is also expected after a major upgrade of PostgreSQL, which loses nothing."
+    "This message is also expected after a major upgrade or a synchronous failover, which lose nothing."
 )
 UP_TO_DATE = "the database is up to date"
 MIGRATION_INTERRUPTED = (

@@ -49,6 +49,7 @@ LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the le
 MAX_WAIT_S: Final = 30
 STOP_WAIT_S: Final = 1.0  # How long a receiver that stops waits for `end_long_poll`.
 SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
+FIRST_SHORT_POLLS_S: Final = 15.0  # The same after a single incident, which may have been a failover.
 DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
 DELAY_ADVICE: Final = (
     "If this persists, raise the gateway's limits for requests and connections per address, and its read timeout."
@@ -127,7 +128,7 @@ class Delay:
         if uptime_s() < self._shown_until_s:
             return
         if has_short_polls:
-            self._report("long polls are off after a rate limit")
+            self._report("long polls are off after a rate limit or a brief outage")
         else:  # Commands may still be late for another reason, such as failing settlements.
             self._conditions.clear("prompt delivery", "claims for commands succeed promptly again")
 
@@ -144,7 +145,7 @@ class Claims:
         self.stop = threading.Event()  # Ends the waits of the current call.
         self.size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self.max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
-        self.short_polls_until_s = 0.0  # No long polls until then: a gateway may allow only one connection.
+        self.short_polls_until_s = -math.inf  # No long polls until then: a gateway may allow only one connection.
         self.lease_s = 60.0  # The service's lease duration.
         self.poll_ends_s = 0.0  # When the wait of the claim in flight ends, by `uptime_s`.
         self.lost: _SentClaim | None = None
@@ -195,8 +196,9 @@ class Claims:
             self.lost = self._latest
             return None
         self.max_wait_s, self.lease_s = min(self.max_wait_s + bool(wait_s), MAX_WAIT_S), claim.lease_s
-        if wait_s and self._http.session.throttled_s > started_s:  # In an outage, the claim would have failed too.
-            self.short_polls_until_s = uptime_s() + SHORT_POLLS_S
+        if wait_s and self._http.session.throttled_s > started_s:  # In a long outage, the claim would have failed too.
+            has_recurred = started_s < self.short_polls_until_s + SHORT_POLLS_S
+            self.short_polls_until_s = uptime_s() + (SHORT_POLLS_S if has_recurred else FIRST_SHORT_POLLS_S)
         return claim
 
     def end_long_poll(self) -> None:
