@@ -89,7 +89,7 @@ async def test_a_slow_lookup_of_the_proxy_uses_no_timeout(server: NameServer, mo
     clock = LoopClock(monkeypatch)
     server.may_answer.clear()
     async with receiving(CLOSING) as proxy:
-        pushing = asyncio.create_task(push("http://a.example/", proxy=f"http://proxy.test:{proxy.port}"))
+        pushing = asyncio.create_task(push("http://127.0.0.1/", proxy=f"http://proxy.test:{proxy.port}"))
         await until_async(lambda: bool(server.asked))
         clock.advance(100)
         await asyncio.sleep(0)
@@ -100,20 +100,20 @@ async def test_a_slow_lookup_of_the_proxy_uses_no_timeout(server: NameServer, mo
 async def test_the_proxy_keeps_its_addresses_until_its_name_is_deleted(server: NameServer):
     async with receiving(CLOSING) as proxy, local_sender(proxy=f"http://proxy.test:{proxy.port}") as sender:
         for server.answer in (["127.0.0.2", "127.0.0.1"], NO_ANSWER):
-            assert await sender.send(to("http://a.example/")) == DELIVERED
+            assert await sender.send(to("http://127.0.0.1/")) == DELIVERED
         server.may_answer.clear()
-        assert await sender.send(to("http://a.example/")) == DELIVERED
+        assert await sender.send(to("http://127.0.0.1/")) == DELIVERED
         server.answer = socket.gaierror(socket.EAI_NONAME, "Unknown")
         server.may_answer.set()
         await until_async(lambda: not names._names["proxy.test"].known[0])
-        result = await sender.send(to("http://a.example/"))
+        result = await sender.send(to("http://127.0.0.1/"))
     assert (result.code, result.ours, "proxy's name" in str(result.advice)) == (Code.DNS_FAILED, True, True)
 
 
 async def test_a_hanging_lookup_of_the_proxy_costs_no_attempt(server: NameServer, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(names, "TIMEOUT_S", 0.01)
     server.may_answer.clear()
-    result = await push("http://a.example/", proxy="http://proxy.test")
+    result = await push("http://127.0.0.1/", proxy="http://proxy.test")
     assert (result.code, result.ours) == (Code.DNS_FAILED, True)
 
 

@@ -12,8 +12,9 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from receivers import DELIVERED, NO_CONTENT, local_sender, push, receiving, response, to
+from receivers import DELIVERED, NO_CONTENT, local_sender, push, receiving, response, to, tunnel
 
+from certificates import Authority
 from postseal.delivery.push import addresses, http
 from postseal.delivery.push.addresses import MAX_THREADS, SHARED_THREADS, AddressRefused, Resolver, ResolverBusy
 from postseal.logs import Throttle
@@ -166,7 +167,7 @@ async def test_hanging_lookups_cost_no_attempt_and_log_once(
     monkeypatch.setattr(http, "_log", log := Mock())
     monkeypatch.setattr(http, "_resolver_throttle", Throttle(3_600))
     async with local_sender(connect_timeout_s=0.2, proxy=proxy) as sender:
-        results = await asyncio.gather(*(sender.send(to(f"http://slow-{n}.example/")) for n in range(27)))
+        results = await asyncio.gather(*(sender.send(to(f"https://slow-{n}.example/")) for n in range(27)))
         assert {tenant for tenant, _ in sender._resolver._running} == {"acme"}
     assert [result.code for result in results] == [Code.DNS_FAILED] * 27
     assert all(result.ours for result in results)
@@ -190,7 +191,9 @@ async def test_late_lookup_serves_the_next_attempts(
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("by_proxy", [False, True])
-async def test_slow_lookup_does_not_use_up_the_receivers_time(by_proxy: bool, monkeypatch: pytest.MonkeyPatch):
+async def test_slow_lookup_does_not_use_up_the_receivers_time(
+    authority: Authority, by_proxy: bool, monkeypatch: pytest.MonkeyPatch
+):
     clock = LoopClock(monkeypatch)
     loop = asyncio.get_running_loop()
 
@@ -199,9 +202,12 @@ async def test_slow_lookup_does_not_use_up_the_receivers_time(by_proxy: bool, mo
         return ["127.0.0.1"]
 
     monkeypatch.setattr(addresses, "_getaddrinfo", look_up_slowly)
-    async with receiving(NO_CONTENT) as receiver:
-        options = {"proxy": receiver.origin if by_proxy else None, "timeout_s": 70, "connect_timeout_s": 70}
-        assert await push(f"http://a.example:{receiver.port}/", **options) == DELIVERED
+    async with (
+        receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
+        receiving(tunnel(receiver.port)) as proxy,
+    ):
+        options = {"proxy": proxy.origin if by_proxy else None, "timeout_s": 70, "connect_timeout_s": 70}
+        assert await push(f"https://a.example:{receiver.port}/", ca_file=authority.file, **options) == DELIVERED
 
 
 async def test_hanging_name_uses_one_thread(resolver: Resolver, release: threading.Event):

@@ -39,8 +39,8 @@ async def test_proxy_gets_the_target_and_its_credentials(authority: Authority, r
         receiving(tunnel(receiver.port), NO_CONTENT) as proxy,
     ):
         options = {"proxy": f"http://user:word@127.0.0.1:{proxy.port}", "proxy_resolves": resolves}
-        for scheme in ("https", "http"):
-            assert await push(f"{scheme}://a.example/a%2Fb", ca_file=authority.file, **options) == DELIVERED
+        for origin in ("https://a.example", f"http://{target}"):
+            assert await push(f"{origin}/a%2Fb", ca_file=authority.file, **options) == DELIVERED
     assert [each.line for each in proxy.requests] == [
         f"CONNECT {target}:443 HTTP/1.1",
         f"POST http://{target}/a%2Fb HTTP/1.1",
@@ -61,10 +61,27 @@ async def test_proxy_does_not_bypass_vetting(resolves: bool):
     assert proxy.connections == 0
 
 
+async def test_a_proxy_gets_no_request_whose_host_name_it_would_replace():
+    """Regression: the default site at the receiver's address accepted the delivery."""
+    async with receiving(NO_CONTENT) as proxy:
+        result = await push("http://a.example/", proxy=proxy.origin)
+    assert (result.code, result.ours, proxy.connections) == (Code.ADDRESS_REFUSED, True, 0)
+    assert "Use https://" in str(result.advice)
+
+
+@pytest.mark.parametrize("headers", [[], ["X-Squid-Error: ERR_ACCESS_DENIED 0"]])
+async def test_a_refusal_inside_a_tunnel_is_our_fault_if_the_proxy_marks_it(authority: Authority, headers: list[str]):
+    async with (
+        receiving(response(403, *headers), tls=authority.serving("DNS:a.example")) as receiver,
+        receiving(tunnel(receiver.port)) as proxy,
+    ):
+        assert (await push("https://a.example/", proxy=proxy.origin, ca_file=authority.file)).ours == bool(headers)
+
+
 async def test_name_that_only_the_proxy_resolves():
     async with receiving(NO_CONTENT) as proxy:
         assert await push("http://unknown.example/", proxy=proxy.origin, proxy_resolves=True, allowed=()) == DELIVERED
-        result = await push("http://unknown.example/", proxy=proxy.origin)
+        result = await push("https://unknown.example/", proxy=proxy.origin)
     assert (result.code, result.ours) == (Code.DNS_FAILED, True)
     assert "set egress_proxy_resolves" in str(result.advice)
 
@@ -207,38 +224,35 @@ async def test_a_refused_delivery_does_not_send_others_to_a_broken_address(dns: 
 
 
 @pytest.mark.parametrize("dns_rotates", [False, True])
-async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any], dns_rotates: bool):
+async def test_each_attempt_gives_the_proxy_the_next_address(
+    authority: Authority, dns: dict[str, Any], dns_rotates: bool
+):
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
-    async with receiving(NO_CONTENT) as proxy, local_sender(proxy=proxy.origin) as sender:
+    async with (
+        receiving(response(204, "Connection: close"), tls=authority.serving("DNS:a.example")) as receiver,
+        receiving(tunnel(receiver.port)) as proxy,
+        local_sender(proxy=proxy.origin, ca_file=authority.file) as sender,
+    ):
         for number in (1, 2, 3):
-            await sender.send(to("http://a.example/", attempt=number))
+            await sender.send(to("https://a.example/", attempt=number))
             if dns_rotates:
                 dns["a.example"].reverse()
-    assert [each.line for each in proxy.requests] == [f"POST http://127.0.0.{n}/ HTTP/1.1" for n in (1, 2, 1)]
+    assert [each.line for each in proxy.requests] == [f"CONNECT 127.0.0.{n}:443 HTTP/1.1" for n in (1, 2, 1)]
 
 
 @pytest.mark.parametrize(
-    ("scheme", "failure", "first_code"),
-    [
-        ("https", response(503), None),
-        ("https", response(502, "Proxy-Status: egress; error=destination_ip_unroutable"), None),
-        ("http", response(503, "X-Squid-Error: ERR_CONNECT_FAIL 111"), None),
-        ("http", response(502, "Proxy-Status: egress; error=connection_refused"), None),
-        # The receiver may have these requests, so the same attempt does not repeat them.
-        ("http", response(502, "X-Squid-Error: ERR_ZERO_SIZE_OBJECT 0"), Code.ANSWER_INVALID),
-        ("http", response(502), Code.STATUS_5XX),
-    ],
+    "failure", [response(503), response(502, "Proxy-Status: egress; error=destination_ip_unroutable")]
 )
 async def test_proxy_gets_the_second_address_while_the_first_is_down(
-    authority: Authority, dns: dict[str, Any], scheme: str, failure: Script, first_code: Code | None
+    authority: Authority, dns: dict[str, Any], failure: Script
 ):
     dns["a.example"] = ["127.0.0.2", "127.0.0.1"]
     async with (
         receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
-        receiving(failure, tunnel(receiver.port) if scheme == "https" else NO_CONTENT) as proxy,
+        receiving(failure, tunnel(receiver.port)) as proxy,
         local_sender(proxy=proxy.origin, ca_file=authority.file) as sender,
     ):
-        assert [(await sender.send(to(f"{scheme}://a.example/"))).code for _ in range(3)] == [first_code, None, None]
+        assert [(await sender.send(to("https://a.example/"))).code for _ in range(3)] == [None] * 3
     assert ["127.0.0.2" in each.line for each in proxy.requests].count(True) == 1
 
 
@@ -283,7 +297,7 @@ async def test_a_broken_address_of_the_proxy_is_left(
         receiving(failure, at=("127.0.0.2", working.port)),
         local_sender(proxy=f"http://proxy.example:{working.port}", ca_file=authority.file) as sender,
     ):
-        url = f"{scheme}://a.example/"
+        url = "https://a.example/" if scheme == "https" else "http://127.0.0.1/"
         requests = [to(url), to(url), to(url, tenant="other"), to(url, tenant="retrying", attempt=2)]
         assert [(await sender.send(each)).delivered for each in requests] == [False, True, False, True]
 
@@ -302,14 +316,14 @@ async def test_all_pushes_at_a_hanging_address_of_the_proxy_are_refunded(monkeyp
         pushes: list[asyncio.Task[AttemptResult]] = []
         for count in (1, 2):
             clock.advance(300)
-            pushes.append(asyncio.create_task(sender.send(to("http://a.example/"))))
+            pushes.append(asyncio.create_task(sender.send(to("http://127.0.0.1/"))))
             await until_async(lambda count=count: len(hanging.requests) == count)
         for count, each in enumerate(pushes, 3):
             clock.advance(300)
             await until_async(lambda count=count, each=each: len(hanging.requests) == count or each.done())
             clock.advance(10)
             assert (await each).ours
-        assert await sender.send(to("http://a.example/")) == DELIVERED
+        assert await sender.send(to("http://127.0.0.1/")) == DELIVERED
 
 
 async def test_an_attempt_gives_the_proxy_a_limited_number_of_addresses(dns: dict[str, Any]):
@@ -347,6 +361,7 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
         ("http", response(500, "X-Squid-Error: ERR_SOCKET_FAILURE 24"), "Check the proxy"),
         ("http", response(502, "X-Squid-Error: ERR_ZERO_SIZE_OBJECT 0"), ""),
         ("http", response(401, "Retry-After: 9", "Proxy-Status: cdn; error=http_request_denied"), ""),
+        ("http", response(401, "Server: tinyproxy/1.11.1"), "password in egress_proxy"),
         ("http", response(407), "password in egress_proxy"),
         ("http", response(403, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "egress_proxy_resolves"),
         ("http", response(429, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "rate limit"),
@@ -357,7 +372,7 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
 )
 async def test_only_a_fault_of_the_proxy_is_our_fault(scheme: str, script: Script, advice: str):
     async with receiving(script) as proxy:
-        result = await push(f"{scheme}://a.example/", proxy=proxy.origin)
+        result = await push(f"{scheme}://127.0.0.1/", proxy=proxy.origin)
     assert result.ours == bool(advice)
     assert advice in str(result.advice)
     assert not (await attempt(script)).ours
@@ -378,7 +393,7 @@ async def test_a_missing_route_of_the_proxy_is_our_fault_only_if_no_address_has_
 
 async def test_an_unknown_certificate_of_the_proxy_is_named(authority: Authority):
     async with receiving(NO_CONTENT, tls=authority.serving("IP:127.0.0.1")) as proxy:
-        result = await push("http://a.example/", proxy=f"https://127.0.0.1:{proxy.port}")
+        result = await push("http://127.0.0.1/", proxy=f"https://127.0.0.1:{proxy.port}")
     assert result.ours
     assert "proxy's certificate is not valid" in str(result.advice)
 
@@ -387,20 +402,20 @@ async def test_an_unknown_certificate_of_the_proxy_is_named(authority: Authority
 @pytest.mark.parametrize("wait", ["Retry-After: 120", 'RateLimit: "a";r=0;t=120'])
 async def test_a_wait_from_the_receivers_own_proxy_is_honoured(status: int, wait: str):
     async with receiving(response(status, wait, "Proxy-Status: cdn; error=http_request_error")) as proxy:
-        result = await push("http://a.example/", proxy=proxy.origin)
+        result = await push("http://127.0.0.1/", proxy=proxy.origin)
     assert (result.retry_after_s, result.ours) == (120, False)
 
 
 async def test_closed_connection_costs_no_attempt_only_if_the_proxy_fails_too():
     for then, ours in ((response(400), False), (close_after(), True)):
         async with receiving(close_after(), then) as proxy:
-            assert (await push("http://a.example/", proxy=proxy.origin)).ours == ours
+            assert (await push("http://127.0.0.1/", proxy=proxy.origin)).ours == ours
 
 
 async def test_proxy_that_fails_on_a_reused_connection_costs_no_attempt():
     async with receiving(NO_CONTENT, close_after(), response(407)) as proxy, local_sender(proxy=proxy.origin) as sender:
-        assert await sender.send(to("http://a.example/")) == DELIVERED
-        assert (await sender.send(to("http://a.example/"))).ours
+        assert await sender.send(to("http://127.0.0.1/")) == DELIVERED
+        assert (await sender.send(to("http://127.0.0.1/"))).ours
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:9/", "https://127.0.0.1:9/"])

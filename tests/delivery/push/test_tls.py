@@ -234,7 +234,9 @@ async def test_tenants_share_no_connection_or_tls_session(authority: Authority, 
     async with (
         receiving(record, tls=authority.serving("DNS:a.example") if scheme == "https" else None) as receiver,
         receiving(tunnel(receiver.port) if scheme == "https" else record) as proxy,
-        local_sender(ca_file=authority.file, proxy=proxy.origin if by_proxy else None) as sender,
+        local_sender(
+            ca_file=authority.file, proxy=proxy.origin if by_proxy else None, proxy_resolves=by_proxy
+        ) as sender,
     ):
         for is_test in (False, True):
             for tenant in ("acme", "other"):

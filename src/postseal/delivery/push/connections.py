@@ -687,7 +687,7 @@ class Pool:
         except OSError:
             raise ProxyFailed(PROXY_SILENT) from None
         if response.status != HTTPStatus.OK:
-            check_proxy_response(response, connection.origin)
+            check_proxy_response(response, connection.origin, is_connect=True)
         if connection.transport.is_closing():
             raise ConnectionRefusedError
         layer = Layer(self._tls, connection.origin.host, connection.origin.port, connection)
@@ -730,18 +730,18 @@ async def _connect(sock: socket.socket, peer: tuple[str, int]) -> None:
         raise OSError(code, os.strerror(code))
 
 
-def check_proxy_response(response: Response, origin: Origin) -> None:
+def check_proxy_response(response: Response, origin: Origin, *, is_connect: bool) -> None:
     """Raise ProxyFailed or ReceiverSilent for a proxy's error response, unless it may be the receiver's.
 
     Only the proxy can answer a CONNECT, so the proxy is at fault unless its answer can mean an unreachable receiver.
-    An http:// receiver can forge a proxy's error to get attempts refunded. Status 429 does the same, and in both cases
+    A receiver can forge a proxy's error to get attempts refunded. Status 429 does the same, and in both cases
     the refunds end after three days.
     """
     status, headers = response
-    is_connect = origin.tls
     marker = re.search(r";\s*error=(\w*)", headers.get("proxy-status", ""))
     error = headers.get("x-squid-error", marker[1] if marker else "")
-    if not (is_connect or error or status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
+    is_marked = error or headers.get("server", "").startswith("tinyproxy")
+    if not (is_connect or is_marked or status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
         return
     if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
         return  # The receiver's own proxy has probably sent this.

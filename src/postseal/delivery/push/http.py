@@ -169,6 +169,7 @@ class HttpSender:
             return AttemptResult(Code.SECRET_UNUSABLE, ours=True)
         try:
             origin, host, path = _parse_url(request.url, self._allow_http)
+            self._check_host_survives(origin)
         except ValueError as error:
             result = AttemptResult(Code.ADDRESS_REFUSED, ours=True, advice=str(error))
         else:
@@ -176,6 +177,14 @@ class HttpSender:
             result = await (self._test(attempt) if request.is_test else self._attempt(attempt))
         self.log_advice(request, result)
         return result
+
+    def _check_host_survives(self, origin: Origin) -> None:
+        """Raise ValueError if the request could reach another site at the receiver's address.
+
+        Outside a tunnel, a proxy replaces the Host header with the vetted address (RFC 9112, section 3.2.2).
+        """
+        if self.pool.proxy and not (origin.tls or self._proxy_resolves or addresses.is_address(origin.host)):
+            raise ValueError("The proxy would drop the URL's host name. Use https://, or set egress_proxy_resolves.")
 
     def log_advice(self, request: PushRequest, result: AttemptResult) -> None:
         """Log each cause of failure at most once per tenant in ten minutes.
@@ -289,8 +298,10 @@ class HttpSender:
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
         response = await connection.request(head.encode() + request.body)
         result = classify_response(response.status, response.headers, self._now())
-        if is_relayed and result.retry_after_s is None:  # Waiting is right, whichever proxy has asked for it.
-            connections.check_proxy_response(response, connection.origin)
+        # A proxy that inspects TLS responds inside the tunnel.
+        may_be_proxy = is_relayed or (self.pool.proxy and "x-squid-error" in response.headers)
+        if may_be_proxy and result.retry_after_s is None:  # Waiting is right, whichever proxy has asked for it.
+            connections.check_proxy_response(response, connection.origin, is_connect=False)
         self._record(attempt, response.status)
         return result
 
