@@ -60,7 +60,7 @@ def test_stream_status_shows_cursors_gaps_and_next_sequence(site: Site, device: 
     for token in (device.token.reveal(), consumer):
         answer = site.ask(get(f"{STREAMS}/{device.name}", token))
         assert (answer.status, answer.document) == (200, expected)
-        assert answer.headers["cache-control"] == "no-store"
+        assert (answer.headers["cache-control"], answer.headers["vary"]) == ("no-store", "*")
     assert site.ask(get(STREAMS, device.token.reveal())).document == {"items": [expected], "next": None}
 
 

@@ -63,7 +63,7 @@ async def export(visit: Visit, query: EventQuery) -> Response:
     if query.before is not None:
         body += encode([{"next": visit.here(before=query.before)}])
     download = (b"content-disposition", b'attachment; filename="audit.jsonl"')
-    return from_content(body, "application/x-ndjson", download, NO_STORE, *HEADERS)
+    return from_content(body, "application/x-ndjson", download, *NO_STORE, *HEADERS)
 
 
 async def refusals_page(visit: Visit, query: EventQuery) -> Page:
@@ -85,7 +85,7 @@ async def export_keys(visit: Visit, _: Request) -> Response:
     """Download the public keys for a receiver, as `GET /v1/keys` returns them."""
     body = msgspec.json.encode(await read_public_keys(visit.service, visit.operator.tenant))
     download = (b"content-disposition", b'attachment; filename="keys.json"')
-    return from_content(body, "application/json", download, NO_STORE, *HEADERS)
+    return from_content(body, "application/json", download, *NO_STORE, *HEADERS)
 
 
 async def credentials_page(visit: Visit, query: CredentialQuery) -> Page:

@@ -66,12 +66,12 @@ def render(page: Page, visit: Visit | None = None) -> Response:
     html = template.render(page.variables, visit=visit, http_status=HTTPStatus(page.status))
     # Jinja's macros and contexts form reference cycles that keep the page's variables in memory. Free them now.
     gc.collect(0)
-    return from_content(html.encode(), "text/html; charset=utf-8", NO_STORE, *HEADERS, status=page.status)
+    return from_content(html.encode(), "text/html; charset=utf-8", *NO_STORE, *HEADERS, status=page.status)
 
 
 def redirect(path: str, *headers: Header) -> Response:
     """Send the browser to another page."""
-    return Response(HTTPStatus.SEE_OTHER, ((b"location", path.encode()), NO_STORE, *headers), b"")
+    return Response(HTTPStatus.SEE_OTHER, ((b"location", path.encode()), *NO_STORE, *headers), b"")
 
 
 @cache

@@ -271,6 +271,6 @@ class StatusEndpoints:
         self._service.sampler.sample()
         await self._service.backlog.refresh()
         # Encoding reads the files of the other processes, so it runs in a thread.
-        response = from_content(await asyncio.to_thread(encode, self._service.metrics.exposed()), media_type, NO_STORE)
+        response = from_content(await asyncio.to_thread(encode, self._service.metrics.exposed()), media_type, *NO_STORE)
         self._scrapes[wanted] = time.monotonic(), response
         return response

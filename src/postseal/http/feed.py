@@ -277,7 +277,7 @@ class FeedEndpoints:
             return json_response(page)
         cursor = (b"postseal-next", b"%d" % page.next), (b"postseal-check", page.check.encode())
         body = encode_cloudevents(_feed(request), page.items)
-        return from_content(body, CLOUDEVENTS, NO_STORE, *cursor, (b"postseal-head", b"%d" % page.head))
+        return from_content(body, CLOUDEVENTS, *NO_STORE, *cursor, (b"postseal-head", b"%d" % page.head))
 
 
 def _feed(request: ApiRequest[Any, Any]) -> FeedKey:

@@ -82,7 +82,8 @@ _STATUS_AND_TITLE_OF_REASON = {
 _JSON: Final[Header] = (b"content-type", b"application/json")
 _NDJSON: Final[Header] = (b"content-type", b"application/x-ndjson")
 _PROBLEM: Final[Header] = (b"content-type", b"application/problem+json")
-NO_STORE: Final[Header] = (b"cache-control", b"no-store")
+NO_STORE: Final[tuple[Header, ...]] = ((b"cache-control", b"no-store"), (b"vary", b"*"))
+"""Without `Vary`, a cache that is set to ignore `Cache-Control` would give one tenant's response to any caller."""
 
 
 class Acknowledgement(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -162,7 +163,7 @@ def from_batch(verdicts: list[Verdict]) -> Response:
 def from_refusal(refusal: Refusal, *headers: Header, status: int | None = None) -> Response:
     """Build an error response. `status` overrides the reason's default."""
     body = problem(refusal, status)
-    fields: tuple[Header, ...] = (_PROBLEM, NO_STORE, *headers)
+    fields: tuple[Header, ...] = (_PROBLEM, *NO_STORE, *headers)
     if body.status == HTTPStatus.UNAUTHORIZED:
         fields += ((b"www-authenticate", b"Bearer"),)
     if refusal.reason in RETRY_S:

@@ -289,8 +289,8 @@ def json_body(schema: type[Q], max_bytes: int = MAX_BODY_BYTES) -> Body[Q]:
 def json_response(document: Struct | None, status: int = 200) -> Response:
     """Build an uncacheable response. None becomes 204."""
     if document is None:
-        return Response(204, (NO_STORE,), b"")
-    return from_content(msgspec.json.encode(document), JSON, NO_STORE, status=status)
+        return Response(204, NO_STORE, b"")
+    return from_content(msgspec.json.encode(document), JSON, *NO_STORE, status=status)
 
 
 @cache
