@@ -16,7 +16,7 @@ from test_device_calls import LOGIN, SECRET, calling, client_of
 
 from certificates import make_authority
 from postseal.device import Unreachable, http
-from postseal.device.connection import _proxy_for
+from postseal.device.connection import LoginRefused, _proxy_for
 from postseal.device.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
 
@@ -217,6 +217,21 @@ def test_spaces_around_the_proxy_url_are_ignored(monkeypatch: pytest.MonkeyPatch
     proxy = _proxy_for("a.example", "a.example:443")
     assert proxy is not None
     assert proxy.netloc == "proxy.example:3128"
+
+
+def test_a_proxy_may_refuse_a_login_with_401(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("no_proxy", "other.example")
+    with listening(responding(answer("401 X"))) as proxy, closing(client_of(9, "https")) as client:
+        monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy}")
+        with pytest.raises(LoginRefused, match="status 401"):
+            client.get("/")
+
+
+@pytest.mark.parametrize(("entry", "is_exempt"), [("*.Example", True), ("*", True), ("*.ample", False), ("", False)])
+def test_no_proxy_may_list_wildcards(monkeypatch: pytest.MonkeyPatch, entry: str, is_exempt: bool):
+    monkeypatch.setenv("https_proxy", "proxy.example:3128")
+    monkeypatch.setenv("no_proxy", f"localhost, {entry}")
+    assert (_proxy_for("a.example", "a.example:443") is None) == is_exempt
 
 
 def test_no_proxy_may_list_networks(monkeypatch: pytest.MonkeyPatch):

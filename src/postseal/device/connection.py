@@ -440,12 +440,14 @@ class Connection:
             with self.deadline(HANDSHAKE_TIMEOUT_S), _FinalResponse(sock, method="CONNECT") as response:
                 sock.sendall(request.encode())
                 response.begin()
-                if response.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+                if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
                     remedy = (
                         "put a valid login into HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT."
                         " This client supports only Basic logins"
                     )
-                    problem = f"the proxy {proxy.hostname} cannot be used: it demands a login (status 407)"
+                    problem = (
+                        f"the proxy {proxy.hostname} cannot be used: it demands a login (status {response.status})"
+                    )
                     raise _proxy_error(problem, remedy, LoginRefused)
                 if response.status != HTTPStatus.OK:
                     problem = f"the proxy {proxy.hostname} does not connect to {target} (status {response.status})"
@@ -582,9 +584,12 @@ def _proxy_for(host: str, address: str) -> SplitResult | None:
     proxies = getproxies()
     if not (setting := proxies.get("https", "").strip()) or proxy_bypass(host) or proxy_bypass(address):
         return None
-    for entry in proxies.get("no", "").split(","):  # `proxy_bypass` ignores networks such as 10.0.0.0/8.
+    # `proxy_bypass` ignores wildcards such as *.example, and networks such as 10.0.0.0/8.
+    for entry in map(str.strip, proxies.get("no", "").lower().split(",")):
+        if entry == "*" or (entry.startswith("*.") and host.endswith(entry[1:])):
+            return None
         with suppress(ValueError):
-            if ip_address(host) in ip_network(entry.strip(), strict=False):
+            if ip_address(host) in ip_network(entry, strict=False):
                 return None
     with suppress(ValueError):
         proxy = split_server_url(setting if "//" in setting else f"//{setting}")
