@@ -515,6 +515,29 @@ def test_each_project_with_rejected_events_has_its_own_retry_all(site: ConsoleSi
     assert page.find(r'\?project=(\w+)&amp;device=pump" data-dialog>Retry all in \1<') == ["apollo", "gemini"]
 
 
+def test_rejected_events_that_the_report_does_not_list_can_be_retried(site: ConsoleSite, bare: Tenant):
+    bare.sql("UPDATE presence SET rejected = 1, rejected_events = '[]' WHERE tenant = %s")
+    page = site.sign_in().get(bare.base + "devices/pump")
+    assert page.find("Retry all in apollo")
+    assert page.find("outbox list")
+
+
+def test_a_devices_page_says_that_it_has_left_only_this_project(site: ConsoleSite, bare: Tenant):
+    bare.sql("INSERT INTO projects (tenant, project) VALUES (%s, 'gemini') ON CONFLICT DO NOTHING")
+    bare.sql("INSERT INTO streams (tenant, producer, project) VALUES (%s, 'pump', 'gemini')")
+    bare.sql("INSERT INTO presence (tenant, device, project) VALUES (%s, 'pump', 'gemini') ON CONFLICT DO NOTHING")
+    for project in ("gemini", "apollo"):
+        bare.sql(f"UPDATE devices SET left_projects = ARRAY['{project}'] WHERE tenant = %s")  # noqa: S608 - constants
+        assert len(site.sign_in().get(bare.base + "devices/pump").find("has left the project")) == (project == "apollo")
+
+
+def test_a_disabled_destination_for_alerts_needs_attention(site: ConsoleSite, tenant: Tenant):
+    tenant.sql("DELETE FROM alert_feeds WHERE tenant = %s")
+    tenant.sql("INSERT INTO alert_feeds (tenant, project, destination) VALUES (%s, 'apollo', 'orders')")
+    tenant.sql("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE tenant = %s")
+    assert site.sign_in().get(tenant.base + "now").find("Alerts may not reach you")
+
+
 def test_the_device_pages_show_a_reported_fault_and_lost_events(site: ConsoleSite, bare: Tenant):
     bare.sql("UPDATE presence SET blocked = 'disk_read_only', lost_events = 1234 WHERE tenant = %s")
     browser = site.sign_in()

@@ -51,6 +51,15 @@ async def enrolment_page(visit: Visit, query: FleetCodeQuery) -> Page:
     return Page("enrolment.html", rows=page.items, next=page.next, invitations=invitations, most=PAGE_ROWS)
 
 
+# A report lists only the oldest rejected events, which may all belong to one project.
+REJECTED_PROJECTS: LiteralString = """
+SELECT project FROM presence
+WHERE tenant = %(tenant)s AND device = %(device)s AND rejected > 0
+  AND (%(allowed_projects)s::text[] IS NULL OR project = ANY (%(allowed_projects)s))
+ORDER BY project
+"""
+
+
 async def device_page(visit: Visit, name: DeviceName) -> Page | Response:
     """Show a device's status, stream, newest keys and timeline."""
     device = await visit.run(health.show_device, name)
@@ -67,6 +76,7 @@ async def device_page(visit: Visit, name: DeviceName) -> Page | Response:
         rejected=(await visit.run(list_rejected_events, RejectedEventQuery(name.device))).items
         if device.rejected_events
         else [],
+        rejected_projects=await visit.fetch(str, REJECTED_PROJECTS, name),
         timeline=await _timeline(visit, name.device),
     )
 

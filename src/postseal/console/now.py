@@ -17,7 +17,7 @@ from postseal.errors import Outcome, Reason, Unavailable
 from postseal.feed.pusher import WEBHOOKS_OVERDUE
 from postseal.feed.webhooks import list_webhooks
 from postseal.fleet.alert_rules import AlertKind
-from postseal.fleet.alerts import Alert
+from postseal.fleet.alerts import Alert, show_alert_status
 from postseal.registry.operation import Request
 from postseal.rules.delivery import Verdict
 
@@ -110,12 +110,13 @@ ATTEMPTS = (
 ALERT_KINDS = [kind.value for kind in AlertKind if kind is not AlertKind.DEAD_LETTERS]
 """Dead-letter alerts are left out, because the page counts dead letters itself."""
 # Reads a few alerts of each kind, so that a thousand silent devices do not hide a full disk. `is_present` skips alerts
-# whose problem has ended: they stay open for some minutes, but need no action.
+# whose problem has ended: they stay open for some minutes, but need no action. The page lists failing webhooks itself.
 FIRING: LiteralString = """
 SELECT a.* FROM unnest(%(kinds)s::text[]) AS k (kind)
 CROSS JOIN LATERAL (
     SELECT incident, kind, project, subject, detail, fired_at FROM incidents
     WHERE tenant = %(tenant)s AND kind = k.kind AND project = ANY (%(projects)s) AND fired_at IS NOT NULL AND is_present
+      AND NOT (kind = 'destination_failing' AND starts_with(subject, 'subscription/'))
     ORDER BY project, subject LIMIT 4
 ) AS a
 """
@@ -143,6 +144,7 @@ async def page(visit: Visit, query: NowQuery) -> Page:
     [webhooks_overdue_s] = await visit.fetch(
         float, WEBHOOKS_OVERDUE.format(scope="WHERE (tenant, project) = (%(tenant)s, %(project)s)")
     )
+    alert_status = await visit.run(show_alert_status, Request()) if visit.grant.has_all_projects else None
     return Page(
         "now.html",
         query=query,
@@ -151,6 +153,7 @@ async def page(visit: Visit, query: NowQuery) -> Page:
         attempts=_build_chart(history, ATTEMPTS),
         refusals=[each for each in totals.most_common() if each[0] in EVENTS[-1].outcomes],
         alerts=await visit.fetch(Alert, FIRING, kinds=ALERT_KINDS, projects=projects),
+        alerts_problem=alert_status and alert_status.problem,
         webhooks=[each for each in webhooks.items if each.failing_since_ms or each.failures],
         failing=await destinations.search(visit, destinations.DestinationQuery("failing")),
         dead=await deliveries.tally_dead(visit),
