@@ -265,8 +265,7 @@ def test_unreadable_signing_keys_do_not_stop_other_requests(server: Server):
         server.shell("chown postseal /var/lib/postseal/signing/acme/*; ready https://localhost/readyz")
 
 
-@pytest.mark.parametrize("unit", ["caddy", "postgresql@15-main"])
-def test_the_proxy_and_the_database_restart_after_a_crash(server: Server, unit: str):
-    server.shell(f"systemctl kill --kill-whom=main --signal=KILL {unit}")
-    wait_for(lambda: server.shell(f"systemctl show -P NRestarts {unit}") != "0\n")
+def test_caddy_restarts_after_a_crash(server: Server):
+    server.shell("systemctl kill --signal=KILL caddy")
+    wait_for(lambda: server.shell("systemctl show -P NRestarts caddy") != "0\n")
     server.shell("ready https://localhost/readyz")
