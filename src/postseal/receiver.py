@@ -93,7 +93,8 @@ def fetch_key_set(source: str, authorization: str | None = None) -> bytes:
                 if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                     cause += '. Set ECHO_AUTHORIZATION to "Bearer CREDENTIAL", with a consumer or sender credential'
     except (HTTPException, OSError, ValueError) as error:
-        cause = type(error).__name__  # The message may quote the URL or the credential.
+        # The error's message may quote the URL or the credential.
+        cause = f"{type(error).__name__}. Check the URL. If it needs a proxy, download the keys to a file instead"
     raise KeysUnreadable(f"Cannot fetch the tenant's keys from {url.hostname}: {cause}.")
 
 

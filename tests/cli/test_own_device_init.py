@@ -57,6 +57,11 @@ def test_a_terminal_is_asked_before_the_url_changes(device: Machine, monkeypatch
     assert "at http://127.0.0.1:1?" in device("init", "--url", "http://127.0.0.1:1", "--code", "c", stdin="\n").err
 
 
+@pytest.mark.parametrize("code", ["c", own_device.FLEET_CODE_PREFIX])
+def test_a_script_must_confirm_the_new_url_of_a_restored_service(device: Machine, code: str):
+    assert "add --yes" in device("init", "--restored", "--url", "http://127.0.0.1:1", "--code", code).why
+
+
 def test_a_script_must_confirm_another_tenant(device: Machine):
     """Regression: a second job took over a shared runner's home, and the first job's events reached its tenant."""
     assert "add --yes" in device("init", "globex", "d1", "--code", "c").why

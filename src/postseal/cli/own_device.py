@@ -319,7 +319,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE{hint}")
     was, becomes = old and f"{old.device} of {old.tenant}", "{device} of {tenant}".format_map(target)
     is_renamed = was not in (None, becomes) and not (is_fleet_code or args.restored)  # Neither of these can rename.
-    if old and not (args.yes or is_fleet_code or args.restored):
+    if old and not args.yes and (args.restored or not is_fleet_code):
         _confirm_replacement(home, old, **target)
     home.create()
     is_repeat = old is not None and is_fleet_code and not args.restored

@@ -63,7 +63,10 @@ def move_tenant(
         async with open_cell(here, "") as source:
             number = source.number
         if await _read_target_number(there) == number:
-            raise conflict(f"Both ends are cell {number}. Check --to, or number it with `postseal migrate --cell`.")
+            raise conflict(
+                f"Both ends are cell {number}. Check --to, or number the target with "
+                "`postseal migrate --config TARGET_FILE --cell NUMBER`."
+            )
         async with open_cell(here, tenant) as source, open_cell(there, tenant) as target:
             move = Move(
                 source,

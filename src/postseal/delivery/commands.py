@@ -41,7 +41,10 @@ from postseal.wire.envelope import decode_json
 from postseal.wire.payload import MAX_VALUE_BYTES
 
 PATH: Final = "/v1/admin/projects/{project}/commands"
-IF_LOST: Final = "If it was lost in a failover or a restore, send it again with the same idempotency key."
+IF_LOST: Final = (
+    "Check that it was sent to this project. "
+    "If it was lost in a failover or a restore, send it again with the same project and idempotency key."
+)
 NO_BROADCAST: Final = f"the project has no such broadcast. {IF_LOST}"
 SEND_REASONS: Final = (
     Reason.PAYLOAD_INVALID,

@@ -302,7 +302,7 @@ def _is_enrolled(
         if identity.tenant != tenant:  # After a success, the application would send its events to the wrong tenant.
             raise DeviceError(problem, advice)
         if device in ("", identity.device):
-            advice += " If the service was restored at the new URL, add --restored."
+            advice += " If the same service was restored at the new URL, add --restored: all events then go there."
         log.warning("%s. %s", problem, advice)
         return True
     session = StoredSession(home, store, KeyStore(home), identity)
@@ -338,8 +338,8 @@ def _suggesting_restored(tenant: str) -> Generator[None]:
     except DeviceError as error:
         error.advice = (
             f"This service's tenant {tenant} is not the one that enrolled the device: it was created at another time."
-            " If it replaces that tenant because a restore has lost it, run this command again with --restored and the"
-            " same code: the device then sends all its events there."
+            " If it is the same service, after a restore or with its original database back, run this command again"
+            " with --restored and the same code: the device then sends all its events there."
             f" If it is another service: {error.advice or 'Fix the problem, and run this command again.'}"
         )
         error.args = (f"{error.problem}. {error.advice}",)

@@ -59,7 +59,7 @@ ORDER BY project
 
 def _list_view(page: Document) -> View:
     table, unlisted = Table(page["items"], RejectedEvent.__struct_fields__), page["total"] - len(page["items"])
-    return [table, f"and {unlisted} more"] if unlisted > 0 else table
+    return [table, f"and {unlisted} more: run `postseal device outbox list` on the device"] if unlisted > 0 else table
 
 
 @operation(

@@ -223,7 +223,9 @@ async def number_cell(access: Access, number: int) -> None:
         await cell.query("LOCK TABLE tenants IN SHARE MODE")
         if await cell.query("SELECT 1 FROM tenants LIMIT 1"):
             problem = f"This database is cell {cell.number} and has tenants. Number a cell before it is used."
-            advice = "" if cell.number else " If it is a copy that has lost its number, add --advance-ids."
+            advice = " Check that the settings name the new cell."
+            if not cell.number:
+                advice += " Only if logical replication has reset this cell's number, add --advance-ids."
             raise conflict(problem + advice)
         await _restart_stream_ids(cell, number)
 

@@ -229,10 +229,11 @@ class Move:
             [(here,)], [(there,)] = await source.query(ARRIVED_AT), await target.query(ARRIVED_AT)
             raise conflict(
                 f"Cells {source.number} and {target.number} both own tenant {source.tenant}. "
-                f"If cell {target.number} was moving it here, repeat that move. Otherwise one cell is outdated, "
-                f"usually the cell that had the tenant first. Cell {source.number} has had it since {here}, and cell "
-                f"{target.number} since {there}. Check which cell had a restore or a failover. Restore only the "
-                "outdated cell from a backup taken after the last move, or run `postseal tenant delete --force` in it."
+                f"If cell {target.number} was moving it here, repeat that move. Otherwise one cell is outdated. "
+                f"Cell {source.number} has had it since {here}, and cell {target.number} since {there}. "
+                "`postseal recover --dry-run` shows which cell had a restore or a failover. Restore only the "
+                "outdated cell from a backup taken after the last move, or run `postseal tenant delete --force` in it. "
+                "The tenant can never move to a cell that has deleted it."
             )
         if self.is_forced:
             return False

@@ -58,7 +58,7 @@ ADVICE: Final[dict[str, str]] = {
     Code.STATUS_4XX: "after 401 or 403 check the receiver's secret and its clock, after 404 the URL",
     Code.STATUS_5XX: "the receiver failed: see its own log",
     Code.RATE_LIMITED: "the receiver is limiting requests: try again later",
-    Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination",
+    Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination or webhook",
     Code.ANSWER_INVALID: (
         "the connection closed without a complete response, or the response is malformed: "
         "check the URL and the receiver's log"
