@@ -69,13 +69,30 @@ async def test_a_proxy_gets_no_request_whose_host_name_it_would_replace():
     assert "Use https://" in str(result.advice)
 
 
-@pytest.mark.parametrize("headers", [[], ["X-Squid-Error: ERR_ACCESS_DENIED 0"]])
-async def test_a_refusal_inside_a_tunnel_is_our_fault_if_the_proxy_marks_it(authority: Authority, headers: list[str]):
+@pytest.mark.parametrize(("error", "is_ours"), [("ERR_ACCESS_DENIED", True), ("ERR_CANNOT_FORWARD", False)])
+async def test_a_refusal_inside_a_tunnel_is_our_fault_if_squid_denies_access(
+    authority: Authority, error: str, is_ours: bool
+):
     async with (
-        receiving(response(403, *headers), tls=authority.serving("DNS:a.example")) as receiver,
+        receiving(response(403, f"X-Squid-Error: {error} 0"), tls=authority.serving("DNS:a.example")) as receiver,
         receiving(tunnel(receiver.port)) as proxy,
     ):
-        assert (await push("https://a.example/", proxy=proxy.origin, ca_file=authority.file)).ours == bool(headers)
+        result = await push("https://a.example/", proxy=proxy.origin, ca_file=authority.file)
+    assert (result.status, result.ours) == (403, is_ours)
+
+
+@pytest.mark.parametrize(
+    ("failure", "code"),
+    [
+        (response(503, "X-Squid-Error: ERR_CONNECT_FAIL 111"), Code.CONNECT_FAILED),
+        (response(502, "Proxy-Status: egress; error=connection_refused"), Code.CONNECT_FAILED),
+        (response(502, "X-Squid-Error: ERR_ZERO_SIZE_OBJECT 0"), Code.ANSWER_INVALID),
+        (response(502), Code.STATUS_5XX),
+    ],
+)
+async def test_the_proxys_error_shows_whether_the_receiver_may_have_the_request(failure: Script, code: Code):
+    async with receiving(failure) as proxy:
+        assert (await push("http://127.0.0.1/", proxy=proxy.origin)).code is code
 
 
 async def test_name_that_only_the_proxy_resolves():

@@ -687,7 +687,7 @@ class Pool:
         except OSError:
             raise ProxyFailed(PROXY_SILENT) from None
         if response.status != HTTPStatus.OK:
-            check_proxy_response(response, connection.origin, is_connect=True)
+            check_proxy_response(response, connection.origin)
         if connection.transport.is_closing():
             raise ConnectionRefusedError
         layer = Layer(self._tls, connection.origin.host, connection.origin.port, connection)
@@ -730,14 +730,15 @@ async def _connect(sock: socket.socket, peer: tuple[str, int]) -> None:
         raise OSError(code, os.strerror(code))
 
 
-def check_proxy_response(response: Response, origin: Origin, *, is_connect: bool) -> None:
+def check_proxy_response(response: Response, origin: Origin) -> None:
     """Raise ProxyFailed or ReceiverSilent for a proxy's error response, unless it may be the receiver's.
 
     Only the proxy can answer a CONNECT, so the proxy is at fault unless its answer can mean an unreachable receiver.
-    A receiver can forge a proxy's error to get attempts refunded. Status 429 does the same, and in both cases
+    An http:// receiver can forge a proxy's error to get attempts refunded. Status 429 does the same, and in both cases
     the refunds end after three days.
     """
     status, headers = response
+    is_connect = origin.tls
     marker = re.search(r";\s*error=(\w*)", headers.get("proxy-status", ""))
     error = headers.get("x-squid-error", marker[1] if marker else "")
     is_marked = error or headers.get("server", "").startswith("tinyproxy")

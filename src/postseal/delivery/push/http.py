@@ -184,7 +184,10 @@ class HttpSender:
         Outside a tunnel, a proxy replaces the Host header with the vetted address (RFC 9112, section 3.2.2).
         """
         if self.pool.proxy and not (origin.tls or self._proxy_resolves or addresses.is_address(origin.host)):
-            raise ValueError("The proxy would drop the URL's host name. Use https://, or set egress_proxy_resolves.")
+            raise ValueError(
+                "The proxy would drop the URL's host name. Use https://. "
+                "If the proxy refuses internal addresses itself, you can set egress_proxy_resolves instead."
+            )
 
     def log_advice(self, request: PushRequest, result: AttemptResult) -> None:
         """Log each cause of failure at most once per tenant in ten minutes.
@@ -298,12 +301,19 @@ class HttpSender:
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
         response = await connection.request(head.encode() + request.body)
         result = classify_response(response.status, response.headers, self._now())
-        # A proxy that inspects TLS responds inside the tunnel.
-        may_be_proxy = is_relayed or (self.pool.proxy and "x-squid-error" in response.headers)
-        if may_be_proxy and result.retry_after_s is None:  # Waiting is right, whichever proxy has asked for it.
-            connections.check_proxy_response(response, connection.origin, is_connect=False)
+        if is_relayed and result.retry_after_s is None:  # Waiting is right, whichever proxy has asked for it.
+            connections.check_proxy_response(response, connection.origin)
+        elif self.pool.proxy and result.retry_after_s is None and _is_denied_by_squid(response):
+            advice = "Squid denies the request. Check the rules of the egress proxy, and of the receiver's own proxy."
+            result = replace(result, ours=True, advice=advice)
         self._record(attempt, response.status)
         return result
+
+
+def _is_denied_by_squid(response: connections.Response) -> bool:
+    """Whether the response is Squid's refusal. A proxy that inspects TLS sends it inside the tunnel."""
+    error = response.headers.get("x-squid-error", "")
+    return response.status == HTTPStatus.FORBIDDEN and error.startswith("ERR_ACCESS_DENIED")
 
 
 @lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
