@@ -143,7 +143,7 @@ class Metrics:
         self.backlog_read_at = gauge(
             "backlog_read_timestamp_seconds", "Unix time of the oldest backlog reading", mode="livemax"
         )
-        # The keys are the columns of the backlog queries in `service.status`.
+        # The keys are the columns of the backlog queries in `service.backlog`.
         self.backlog = {
             "pending": gauge("pending_deliveries", "Unsettled push and pull deliveries"),
             "paused": gauge("paused_deliveries", "Pending deliveries of disabled destinations"),

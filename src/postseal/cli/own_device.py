@@ -290,13 +290,14 @@ def _is_interactive() -> bool:
     return os.isatty(0) and os.isatty(2)
 
 
-def _confirm_replacement(home: Home, old: Identity, url: str, tenant: str, device: str) -> None:
+def _confirm_replacement(home: Home, old: Identity, url: str, tenant: str, device: str, *, is_restored: bool) -> None:
     """Exit unless the change is intended. Scripts that still use this home would send to the new tenant or service."""
     was, becomes = f"{old.device} of {old.tenant}", f"{device} of {tenant}"
     is_new_url = url.rstrip("/") != old.url.rstrip("/") and is_allowed_url(url)  # A refused URL may contain a login.
     if is_new_url:
         was, becomes = f"{was} at {old.url}", f"{becomes} at {url}"
-    problem = f"{home.root} is {was}. A second device needs its own --home."
+    caution = "All its events will go to the new address." if is_restored else "A second device needs its own --home."
+    problem = f"{home.root} is {was}. {caution}"
     if was != becomes and _is_interactive():
         confirm(f"{problem} Replace {was} with {becomes}?")
     elif is_new_url or tenant != old.tenant:
@@ -320,7 +321,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     was, becomes = old and f"{old.device} of {old.tenant}", "{device} of {tenant}".format_map(target)
     is_renamed = was not in (None, becomes) and not (is_fleet_code or args.restored)  # Neither of these can rename.
     if old and not args.yes and (args.restored or not is_fleet_code):
-        _confirm_replacement(home, old, **target)
+        _confirm_replacement(home, old, is_restored=args.restored, **target)
     home.create()
     is_repeat = old is not None and is_fleet_code and not args.restored
     if enables_keyring := args.keyring and not exists(home.keyring):

@@ -338,7 +338,7 @@ def _suggesting_restored(tenant: str) -> Generator[None]:
     except DeviceError as error:
         error.advice = (
             f"This service's tenant {tenant} is not the one that enrolled the device: it was created at another time."
-            " If it is the same service, after a restore or with its original database back, run this command again"
+            " If this is the same service and its database was restored or replaced, run this command again"
             " with --restored and the same code: the device then sends all its events there."
             f" If it is another service: {error.advice or 'Fix the problem, and run this command again.'}"
         )
