@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 from ran import Cli
@@ -66,3 +67,29 @@ def test_a_newly_required_or_removed_member_causes_a_warning(on_database: Cli, a
     assert (put({}), put({"rpm": 1})) == ("", "")
     assert "member 'rpm'" in put({"rpm": 1}, "rpm")
     assert "member 'rpm'" in put({})
+
+
+def test_a_nested_change_causes_a_warning_only_if_it_narrows(on_database: Cli, access: Access, tmp_path: Path) -> None:
+    def put(items: dict[str, Any]) -> str:
+        schema = infer_schema([{"kind": "acme.fan", "speeds": [1]}])
+        schema["properties"]["speeds"]["items"] = items
+        (tmp_path / "schema").write_text(json.dumps(schema))
+        ran = on_database("kind", "put", "acme", tmp_path / "schema")
+        assert ran.code == 0
+        return ran.err
+
+    enrol(access)
+    digit, text = {"type": "integer", "minimum": 0, "maximum": 9}, {"type": "string", "maxLength": 9}
+    record = {"type": "object", "additionalProperties": False, "properties": {"rpm": digit}, "required": []}
+    for wide, narrow in (
+        (digit | {"type": "number"}, digit),
+        (digit, digit | {"maximum": 8}),
+        (digit, digit | {"minimum": 1}),
+        (text, text | {"minLength": 1}),
+        (digit, {"enum": [1, 2]}),
+        ({"enum": [1, 2]}, {"const": 1}),
+        (record, record | {"required": ["rpm"]}),
+    ):
+        put(wide)
+        assert "may be rejected" in put(narrow), narrow
+        assert put(wide) == put({"anyOf": [wide]}) == "", wide

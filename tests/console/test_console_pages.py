@@ -578,6 +578,13 @@ def test_a_webhook_that_waits_for_retry_after_is_shown_as_paused(site: ConsoleSi
     assert page.find(r'data-label="Next attempt">\s*<time')
 
 
+def test_a_failing_webhook_is_listed_once(site: ConsoleSite, tenant: Tenant):
+    tenant.sql("UPDATE destination_health SET failing_since = NULL WHERE tenant = %s")
+    tenant.sql("UPDATE webhooks SET failing_since = now(), last_code = 'status_5xx' WHERE tenant = %s")
+    tenant.sql("UPDATE incidents SET kind = 'destination_failing', subject = 'subscription/lake' WHERE tenant = %s")
+    assert site.sign_in().get(tenant.base + "now").find(r"(\w+) lake is") == ["Webhook"]
+
+
 def test_a_gone_destination_needs_attention_unlike_one_that_an_operator_disabled(site: ConsoleSite, tenant: Tenant):
     """Regression: any other failing destination hid it, together with its alert."""
     visitor = site.sign_in()

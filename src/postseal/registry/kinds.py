@@ -9,7 +9,7 @@ import json
 import math
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Final, LiteralString
@@ -163,7 +163,7 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
     if _is_in_kinds_dir(operator, name):
         advice = "choose another name, or restart the service if the file is new"
         raise AdminError(Reason.CONFLICT, f"the deployment defines {name} in `kinds_dir`: {advice}")
-    await _warn_of_changed_members(operator, name, request.schema)
+    await _warn_if_narrowed(operator, name, request.schema)
     rows = await operator.fetch(
         StoredKind, PUT_KIND, kind=name, text=text, account=operator.account, max_kinds=MAX_KINDS
     )
@@ -179,16 +179,44 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
     return rows[0]
 
 
-async def _warn_of_changed_members(operator: Operator, name: str, new: dict[str, Any]) -> None:
-    """Warn of the most common incompatible changes. Nested members and limits are not compared."""
+async def _warn_if_narrowed(operator: Operator, name: str, new: dict[str, Any]) -> None:
     query = "SELECT schema FROM kinds WHERE tenant = %s AND kind = %s"
     async for (old,) in await operator.connection.execute(query, [operator.tenant, name]):
-        with suppress(TypeError, KeyError):  # A damaged schema must stay replaceable.
-            if changed := ({*new["required"]} - {*old["required"]}) | ({*old["properties"]} - {*new["properties"]}):
+        with suppress(AttributeError, TypeError):  # A damaged schema must stay replaceable.
+            if change := next(_find_narrowings(old, new, "data"), None):
                 operator.warnings.add(
-                    f"the schema now requires or forbids the member {min(changed)[:64]!a}, so the events of older "
-                    "devices may be rejected. To accept them, make the member optional"
+                    f"the schema now {change}, so the events of older devices may be rejected. "
+                    "To accept them, widen the schema again"
                 )
+
+
+def _find_narrowings(old: dict[str, Any], new: dict[str, Any], name: str) -> Iterator[str]:
+    """Describe the changes that may reject data of the old schema. Alternatives and references are not followed."""
+    if {"anyOf", "oneOf", "$ref"} & {*old, *new}:
+        return
+    required = {*new.get("required", ())} - {*old.get("required", ())}
+    for member in sorted(required | ({*old.get("properties", ())} - {*new.get("properties", ())})):
+        yield f"requires or forbids the member {member[:64]!a}"
+    if _has_fewer_values(old, new):
+        yield f"restricts the values of {name[:64]!a}"
+    for keyword in ("properties", "$defs"):
+        for member in sorted({*old.get(keyword, ())} & {*new.get(keyword, ())}):
+            yield from _find_narrowings(old[keyword][member], new[keyword][member], member)
+    if "items" in old and "items" in new:
+        yield from _find_narrowings(old["items"], new["items"], name)
+
+
+def _has_fewer_values(old: dict[str, Any], new: dict[str, Any]) -> bool:
+    before, after = ({each["const"]} if "const" in each else {*each.get("enum", ())} for each in (old, new))
+    if before or after:
+        return bool(after) and not (before and before <= after)
+    types = old.get("type"), new.get("type")
+    return (
+        (types[0] != types[1] and types != ("integer", "number"))
+        or any(new.get(each, math.inf) < old.get(each, math.inf) for each in ("maximum", "maxLength", "maxItems"))
+        or any(new.get(each, 0) > old.get(each, 0) for each in ("minLength", "minItems"))
+        or new.get("minimum", -math.inf) > old.get("minimum", -math.inf)
+    )
 
 
 class KindList(Result):
