@@ -81,6 +81,14 @@ def test_backup_never_overwrites_existing_files(access: Access, archive: Path):
     assert not archive.exists()
 
 
+def test_a_backup_inside_another_is_refused(access: Access, archive: Path):
+    """The added files made the outer backup fail its check."""
+    (archive.parent / "manifest.json").touch()  # Another program's file does not make its folder a backup.
+    back_up(access, archive)
+    with pytest.raises(ArchiveError, match="is a backup"):
+        back_up(access, archive / "tuesday")
+
+
 def test_folder_writable_by_others_is_refused(access: Access, archive: Path):
     unfinished = archive.with_name("archive.unfinished")
     unfinished.mkdir()

@@ -611,7 +611,7 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
             advice = SPACE_ADVICE
         elif "password" in reason:
             subject += f" with the password in {files.passfile}"
-            advice = "Give that file mode 600, put back your copy of it, or restore a backup into a new --data-dir."
+            advice = "Give that file mode 600, put back your copy of it, or reset the password: see docs/recovery.md."
         raise StartupError(f"Cannot use {subject}: {reason}. {advice}") from None
     except OSError as error:
         raise StartupError(f"cannot use {folder}: {error}. Fix this or choose another --data-dir") from None

@@ -147,7 +147,8 @@ WHERE n.nspname = 'postseal'
 WRONG_OWNER = (
     "the schema postseal must belong to the role {prefix}_owner. If you restored a dump, stop the service, lock out "
     "your applications' logins, and restore it again: run `postseal migrate` on an empty database, then `pg_restore "
-    "--clean --if-exists --schema=postseal --no-owner --no-acl --role={prefix}_owner`, then `postseal migrate`"
+    "--clean --if-exists --schema=postseal --no-owner --no-acl --role={prefix}_owner`, then `postseal migrate`. "
+    "Restore your applications' schemas separately. After REASSIGN OWNED, make a dump and take the same steps"
 )
 
 

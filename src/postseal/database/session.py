@@ -164,8 +164,9 @@ def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str
     return (
         f"{problem}. If PostgreSQL's log says that the password has expired, run "
         f"`ALTER ROLE {parameters.get('user')} VALID UNTIL 'infinity'`. "
-        "Otherwise check that `roles_file` belongs to this cell. If it does, copy the current roles file here, or run "
-        "`postseal migrate --new-passwords`"
+        "Otherwise check that `database_url` and `roles_file` belong to the same cell. If they do, copy the current "
+        "roles file here. If every copy is lost, run `postseal migrate --new-passwords`, which overwrites the file and "
+        "locks out all services that have the old passwords"
     )
 
 

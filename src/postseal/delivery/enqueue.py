@@ -96,8 +96,9 @@ _NO_DEVICE = (
     "If only its destination was deleted, run `postseal destination create` with `--mode pull`"
 )
 _NOT_A_DEVICE = (
-    "this name belongs to a push destination, which takes no commands: use `postseal delivery enqueue`. If a device "
-    "has the same name, run `postseal destination delete`, then `postseal destination create` with `--mode pull`"
+    "this name belongs to a push destination, which takes no commands: check the project, or use "
+    "`postseal delivery enqueue`. If a device of this project has the same name, run `postseal destination delete`, "
+    "which cancels the pending deliveries, then `postseal destination create` with `--mode pull`"
 )
 _RETIRED = "the destination's device is retired"
 _NO_KEY = "the tenant has no active signing key: run `postseal key create`, or `key rotate` if it has a next key"

@@ -199,6 +199,8 @@ def back_up(access: Access, archive: Path, on_other_schema: Callable[[str], obje
     """
     if os.path.lexists(archive):
         raise ArchiveError(f"{archive} already exists. Choose another folder.")
+    if all(os.path.lexists(archive.parent / name) for name in (MANIFEST, f"tenants{ROWS_SUFFIX}")):
+        raise ArchiveError(f"{archive.parent} is a backup, and must not get more files. Choose a folder outside it.")
     with unfinished_folder(archive) as folder:
         with ExitStack() as files, _open_snapshot(access) as connection:
             version = schema_version(connection, access.prefix)
@@ -469,7 +471,7 @@ def check_files(archive: Path, manifest: Manifest) -> None:
     if missing := manifest.files.keys() - files:
         raise ArchiveError(f"{archive} is not a complete archive: {min(missing)} is missing.")
     if unknown := files.keys() - manifest.files:
-        raise ArchiveError(f"{archive} was edited: its manifest does not list {min(unknown)}. Remove that file.")
+        raise ArchiveError(f"{archive} was edited: its manifest does not list {min(unknown)}. Move it elsewhere.")
     for name, path in files.items():
         if hash_file(path) != manifest.files[name]:
             raise ArchiveError(f"{path} was edited or damaged: it does not match the manifest.")

@@ -311,7 +311,9 @@ async def _require_usable_file(folder: Path, tenant: str, next_keyid: str) -> No
         raise AdminError(
             Reason.CONFLICT,
             f"the file of the next signing key is missing. Copy it to {file} on every machine. "
-            f"If it is lost, run `postseal key revoke {tenant} {next_keyid}` first",
+            "If the active key's file is missing too, check `signing_keys_dir` and its volume: if both are lost, "
+            "every device must enrol again. "
+            f"If the next key is lost, run `postseal key revoke {tenant} {next_keyid}` first",
         )
     try:
         await PemFolder(folder).sign(tenant, next_keyid, b"")
