@@ -159,7 +159,8 @@ def claim_in(mode: str) -> list[tuple[str, set[str]]]:
     return [DESTINATION, in_queue(mode), in_queue(mode), HEAD, QUEUE, HEALTH, HEALTH, HEALTH, PAYLOAD]
 
 
-REDRIVEN = [PAYLOAD, DESTINATION, SETTLEMENT, PAYLOAD, DELIVERY, REPLACED, HEALTH, HEALTH]
+HOLD = ("holds_pkey", {"tenant"})
+REDRIVEN = [PAYLOAD, HOLD, DESTINATION, SETTLEMENT, PAYLOAD, DELIVERY, REPLACED, HEALTH, HEALTH]
 DEAD = ("settlements_dead", {"tenant", "project", "settled_at", "stream", "sequence"})
 DEAD_BY_CODE = "settlements_dead_by_code"
 DEAD_IN_PERIOD = {"tenant", "project", "settled_at"}
@@ -223,13 +224,13 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         [("destinations_pkey", {"tenant"}), (DEAD_OF_ONE[0], {"tenant", "stream", "settled_at"})],
     ),
     ("find one dead letter", FIND_ONE, [ID, SETTLEMENT]),
-    ("lock for a redrive", LOCK_LISTED, [PAYLOAD, DESTINATION]),
+    ("lock for a redrive", LOCK_LISTED, [PAYLOAD, HOLD, DESTINATION]),
     ("redrive", REDRIVE_LISTED, REDRIVEN),
     ("newest dead letter", NEWEST, [(DEAD[0], {"tenant", "project"})]),
-    ("scan", SCAN["project"], [DEAD, PAYLOAD]),
-    ("scan of one", SCAN["destination"], [NAME, DEAD_OF_ONE, PAYLOAD]),
-    ("scan by code", SCAN["code"], [(DEAD_BY_CODE, {*DEAD[1], "code"}), PAYLOAD]),
-    ("scan of one by code", SCAN["both"], [NAME, (DEAD_BY_BOTH, {*DEAD_OF_ONE[1], "code"}), PAYLOAD]),
+    ("scan", SCAN["project"], [DEAD, PAYLOAD, HOLD]),
+    ("scan of one", SCAN["destination"], [NAME, DEAD_OF_ONE, PAYLOAD, HOLD]),
+    ("scan by code", SCAN["code"], [(DEAD_BY_CODE, {*DEAD[1], "code"}), PAYLOAD, HOLD]),
+    ("scan of one by code", SCAN["both"], [NAME, (DEAD_BY_BOTH, {*DEAD_OF_ONE[1], "code"}), PAYLOAD, HOLD]),
     ("scan of the queue", LAST_SCANNED, [QUEUE]),
     ("scan of intents", SCAN_INTENTS, [INTENT]),
     ("found", FOUND, [("deliveries_pkey", BEHIND), *FOUND_IN]),
@@ -274,9 +275,9 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     (
         "lock tenants",
         LOCK_TENANTS,
-        [FENCE, ("tenants_pkey", {"tenant"}), EXPIRED, ("holds_pkey", {"tenant"}), ("tenants_pkey", {"tenant"})],
+        [FENCE, ("tenants_pkey", {"tenant"}), EXPIRED, HOLD, ("tenants_pkey", {"tenant"})],
     ),
-    ("delete expired", DELETE_EXPIRED, [EXPIRED, ("holds_pkey", {"tenant"}), PAYLOAD]),
+    ("delete expired", DELETE_EXPIRED, [EXPIRED, HOLD, PAYLOAD]),
     (
         "infer clock",
         INFER_CLOCK,

@@ -285,7 +285,8 @@ WHERE s.state = 'dead' AND s.project = %(project)s
 """.replace("{named}", NAMED)
 _HAS_PAYLOAD: LiteralString = """
       AND (
-          SELECT p.expires_at <= now() IS NOT TRUE OR EXISTS (SELECT FROM holds h WHERE h.tenant = p.tenant)
+          SELECT p.expires_at <= now() IS NOT TRUE
+                 OR (SELECT true FROM holds h WHERE h.tenant = p.tenant ORDER BY h.hold LIMIT 1)
           FROM payloads p
           WHERE p.tenant = s.tenant AND p.stream = s.stream AND p.sequence BETWEEN s.sequence AND s.sequence
           ORDER BY p.sequence LIMIT 1
