@@ -170,7 +170,7 @@ class Bucket:
         """Yield a temporary copy of the part's `files` that exist. An ArchiveError names the URL, not the copy."""
         url = f"{self.location}/{tenant}/{part}"
         if unknown := (await self._list(f"{tenant}/{part}/")).difference(files):
-            raise ArchiveError(f"{url} was edited: its manifest does not list {min(unknown)}. Move it elsewhere.")
+            raise ArchiveError(f"{url} was edited: its manifest does not list {min(unknown)}. Move that file out.")
         with _temporary_folder() as folder:
             for name in files:
                 if (content := await run_in_thread(partial(self._download, f"{tenant}/{part}/{name}"))) is not None:

@@ -471,7 +471,7 @@ def check_files(archive: Path, manifest: Manifest) -> None:
     if missing := manifest.files.keys() - files:
         raise ArchiveError(f"{archive} is not a complete archive: {min(missing)} is missing.")
     if unknown := files.keys() - manifest.files:
-        raise ArchiveError(f"{archive} was edited: its manifest does not list {min(unknown)}. Move it elsewhere.")
+        raise ArchiveError(f"{archive} was edited: its manifest does not list {min(unknown)}. Move that file out.")
     for name, path in files.items():
         if hash_file(path) != manifest.files[name]:
             raise ArchiveError(f"{path} was edited or damaged: it does not match the manifest.")

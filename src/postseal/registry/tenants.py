@@ -218,8 +218,8 @@ async def _delete_login(operator: Operator, request: LoginName) -> int:
 async def _warn_if_unusable(operator: Operator, login: str) -> None:
     if not await operator.execute(CAN_INSERT, login=login):
         operator.warnings.add(
-            f"login {login!r} cannot insert intents: give it LOGIN and INHERIT, and then grant it the role "
-            f"{operator.settings.role_prefix}_enqueue. Allowing a group does not allow its members"
+            f"login {login!r} cannot insert intents. Unless you locked it out, give it LOGIN and INHERIT, and then "
+            f"grant it the role {operator.settings.role_prefix}_enqueue. Allowing a group does not allow its members"
         )
 
 

@@ -74,7 +74,7 @@ async def test_a_restored_key_file_needs_no_restart(access: Access, tmp_path: Pa
         with capture_logs() as logged:
             await targets.get(destination.tenant, {destination.stream: 0})
         assert logged[0]["file"] == str(file)
-        assert "Restore" in logged[0]["advice"]
+        assert "Copy the current key" in logged[0]["advice"]
         write_private(file, bytes(range(32)))
         now_s = TARGET_TTL_S + 0.1
         assert (await targets.get(destination.tenant, {destination.stream: 0}))[destination.stream].secrets == [SHARED]
