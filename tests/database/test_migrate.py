@@ -230,7 +230,7 @@ def test_migrate_warns_about_a_roles_file_whose_passwords_were_never_committed(e
     uncommitted.passfile.write_text(empty.passfile.read_text().replace("\n", "x\n"))
     warned = run_migrate(uncommitted)
     assert warned.returncode == 0
-    assert re.search(r"warning: .*uncommitted.pgpass.*authentication failed.*--new-passwords`\n", warned.stderr)
+    assert re.search(r"warning: .*uncommitted.pgpass.*authentication failed.*--new-passwords`", warned.stderr)
     empty.check()
     assert run_migrate(uncommitted, "--new-passwords").stderr == ""
     uncommitted.check()
