@@ -10,7 +10,7 @@ from plane import PROJECT, Opened, Plane, send, set_url
 
 from postseal.device import Device, Event, outbox, sync
 from postseal.device.batches import Verdict
-from postseal.errors import EventInvalid, Unreachable
+from postseal.errors import DeviceError, EventInvalid, Unreachable
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
 
@@ -64,6 +64,8 @@ def test_events_of_a_new_kind_wait_until_the_device_returns_to_their_project(
     assert opened(home).sync().acknowledged == 1
     assert [entry.project for entry in device.outbox.entries("rejected")] == ["zeus"]
     assert device.outbox.unknown_kinds() == set()
+    with pytest.raises(DeviceError, match="zeus, which this device has left"):
+        device.outbox.retry(device.outbox.entries("rejected")[0].number)
 
     plane.enrol(home, "sensor", PROJECT, "zeus", adds_key=True)
     assert opened(home).sync().acknowledged == 1

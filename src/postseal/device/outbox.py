@@ -179,7 +179,10 @@ class Outbox:
     @retry_repaired
     @hides_locals
     def retry(self, number: int) -> Sent:
-        """Queue a rejected event under the next sequence. Raises DeviceError if it is not rejected, or damaged."""
+        """Queue a rejected event under the next sequence.
+
+        Raises DeviceError if the event is not rejected, is damaged, or belongs to a project that the device has left.
+        """
 
         def renumber(writer: EventWriter) -> Sent:
             row = writer.row("SELECT project, payload FROM events WHERE id = ? AND state = 'rejected'", number)
@@ -187,6 +190,9 @@ class Outbox:
                 raise DeviceError(f"there is no rejected event {number}", "See `postseal device outbox list`.")
             if writer.is_damaged(number):
                 raise DeviceError(f"event {number} was damaged on the disk", "Drop it, and send its data again.")
+            if writer.row("SELECT 1 FROM streams WHERE project = ? AND NOT open", row[0]):
+                advice = "Enrol with a code that includes the project, or drop the event."
+                raise DeviceError(f"event {number} belongs to project {row[0]}, which this device has left", advice)
             return writer.renumber(number, *row)
 
         return self._run(self._store.transaction, renumber)
