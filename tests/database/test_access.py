@@ -15,6 +15,7 @@ import pytest
 import structlog
 from holders import own_folder
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from structlog.testing import capture_logs
 
 from fleet import as_owner
 from made_home import put_made_home
@@ -83,6 +84,16 @@ def test_the_embedded_database_recreates_a_lost_roles_file(settings: Settings):
         access.passfile.unlink()
     with open_access(settings, log=LOG) as access:
         access.check()
+
+
+def test_the_embedded_database_logs_each_migration_once(settings: Settings):
+    with open_access(settings, log=LOG) as access, as_owner(access) as owner:
+        owner.execute("DROP SCHEMA postseal CASCADE")
+    with capture_logs() as lines:
+        for _ in range(2):
+            with open_access(settings, log=structlog.get_logger()):
+                pass
+    assert [line["migration"] for line in lines if line["event"] == "migration_applied"] == ["0001_schema.sql"]
 
 
 def test_role_passwords_come_only_from_the_roles_file(access: Access, monkeypatch: pytest.MonkeyPatch):

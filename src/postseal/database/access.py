@@ -188,7 +188,8 @@ def open_access(
         access = Access(conninfo_for(server.dsn), home / "roles.pgpass", settings.role_prefix, disk)
         with monitor(Home(home), disk, log), Reaper(access, log).running(as_owner=True):
             if migrates:  # A frozen session can block the migration, so the reaper must already run.
-                access.migrate()
+                for migration in access.migrate():
+                    log.info("migration_applied", migration=migration.name)
             yield access
 
 
