@@ -92,7 +92,12 @@ def test_compose_keeps_its_data_after_a_kill_and_restores_a_backup(folder: Path)
 
         command = (*compose, "run", "--rm", "-T", "postseal")
         run(*command, "tenant", "create", "later", input="")
+        run(*command, "key", "create", "acme", input="")
+        shell = (*compose, "run", "--rm", "-T", "--entrypoint=sh", "postseal", "-ec")
+        list_keys = "cd /data/postseal; find deployment.key signing -type f -exec sha256sum {} +"
+        keys = set(run(*shell, list_keys, input="").splitlines())
         run(INSIDE, "sh", "-ec", DOCKER + STEPS["restore"], input="")
+        assert set(run(*shell, list_keys, input="").splitlines()) == keys
         tenants = run(*command, "tenant", "list", input="")
         assert ("acme" in tenants, "later" in tenants) == (True, False)
         run(*compose, "up", "--detach")

@@ -513,6 +513,8 @@ def test_each_project_with_rejected_events_has_its_own_retry_all(site: ConsoleSi
     )
     page = site.sign_in().get(tenant.base + "devices/pump")
     assert page.find(r'\?project=(\w+)&amp;device=pump" data-dialog>Retry all in \1<') == ["apollo", "gemini"]
+    limited = site.sign_in(issue(site.access, tenant.name, None, ["apollo"], "operator").reveal())
+    assert limited.get(tenant.base + "devices/pump").find(r"Retry all in (\w+)") == ["apollo"]
 
 
 def test_rejected_events_that_the_report_does_not_list_can_be_retried(site: ConsoleSite, bare: Tenant):
