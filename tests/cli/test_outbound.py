@@ -115,6 +115,24 @@ def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, access
         assert f"{file} does not match" in outbound(*words).why
 
 
+def test_migrate_says_when_it_adopts_an_existing_deployment_key(outbound: Cli, tmp_path: Path) -> None:
+    """After a leak, the output suggested that the key had changed."""
+    assert "No key was generated" in outbound("migrate", "--new-deployment-key").text
+    (tmp_path / "deployment.key").unlink()
+    assert "No key was generated" not in outbound("migrate", "--new-deployment-key").text
+
+
+def test_a_url_that_the_proxy_cannot_serve_is_refused_at_once(outbound: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    create = ("destination", "create", "--mode", "push", "acme", "apollo")
+    monkeypatch.setenv("POSTSEAL_ALLOW_HTTP", "true")
+    monkeypatch.setenv("POSTSEAL_EGRESS_PROXY", "http://proxy.example.net:3128")
+    assert "egress_proxy_resolves" in outbound(*create, "plain", "--url", "http://example.net").why
+    assert outbound(*create, "address", "--url", "http://[2001:db8::1]:81").code == 0
+    assert outbound(*create, "tunnel", "--url", URL).code == 0
+    monkeypatch.setenv("POSTSEAL_EGRESS_PROXY_RESOLVES", "true")
+    assert outbound(*create, "plain", "--url", "http://example.net").code == 0
+
+
 def test_the_deployment_key_is_not_replaced_without_its_audit_event(outbound: Cli, access: Access) -> None:
     with as_owner(access) as owner:
         before = owner.execute("SELECT fingerprint FROM deployment_key").fetchall()

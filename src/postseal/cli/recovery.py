@@ -36,6 +36,7 @@ from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, reset_role_settings, restore_grants
 from postseal.database.pool import Part
 from postseal.errors import StartupError, StorageError
+from postseal.private_files import exists
 from postseal.process import explaining_interruption, run_until_signal
 
 if TYPE_CHECKING:
@@ -382,6 +383,7 @@ def migrate(
             run_until_signal(number_cell(access, cell))
         if not new_passwords:  # A pooler may not have the new passwords yet.
             _check_passwords(access)
+        is_key_adopted = new_deployment_key and exists(key_file)
         # This is last, so that no other failure can hide the advice for a replaced key.
         _prepare_key(key_file, access, session.account, is_new=new_deployment_key)
     lines = [f"applied {name}" for name in applied] + [f"advanced {name}" for name in advanced]
@@ -400,6 +402,10 @@ def migrate(
             f"The new passwords are in {access.passfile}. Copy that file to any other machine that uses the database."
         )
         advice.append("Open connections keep their access. After a leak, follow docs/runbooks/compromised-key.md.")
+    if is_key_adopted:
+        advice.append(
+            f"No key was generated, because {key_file} exists. If that key leaked, move the file away and repeat this."
+        )
     if new_deployment_key:
         advice.append(
             f"The deployment key is now {key_file}. Copy it to the other machines, restart every postseal process, "

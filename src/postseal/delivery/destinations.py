@@ -24,7 +24,7 @@ from postseal.delivery.destination_secrets import (
 )
 from postseal.delivery.intents import IntentFilter, cancel_all_intents
 from postseal.delivery.pending import IN_SCOPE, Scope, Span, resume
-from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
+from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_proxied_url, check_url
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.push.nats import NATS_URL, configured_sender
 from postseal.delivery.push.secrets import PROBE, DeploymentKey, SecretUnusable
@@ -332,6 +332,8 @@ def require_valid_url(operator: Operator, url: str) -> None:
         return
     try:
         check_url(url, allow_http=operator.settings.allow_http)
+        if operator.settings.egress_proxy and not operator.settings.egress_proxy_resolves:
+            check_proxied_url(url)
     except ValueError as error:
         raise AdminError(Reason.REQUEST_INVALID, str(error)) from None
 

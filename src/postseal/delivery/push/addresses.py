@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from itertools import islice, zip_longest
 from typing import NamedTuple
+from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
 from postseal.limits import Cache
@@ -101,6 +102,18 @@ def check_url(url: str, *, allow_http: bool) -> None:
         raise ValueError("The URL's host must be a DNS name, a dotted-decimal IPv4 address or an IPv6 address.")
     if match[2] and not 1 <= int(match[2]) <= MAX_PORT:
         raise ValueError(f"The URL's port must be between 1 and {MAX_PORT}.")
+
+
+def check_proxied_url(url: str) -> None:
+    """Raise ValueError if a proxy that is given an address could send the request to another site at that address.
+
+    Outside a tunnel, a proxy replaces the Host header with the address (RFC 9112, section 3.2.2).
+    """
+    if url.startswith("http://") and not is_address(urlsplit(url).hostname or ""):
+        raise ValueError(
+            "The proxy would drop the URL's host name. Use https://. "
+            "If the proxy refuses internal addresses itself, you can set egress_proxy_resolves instead."
+        )
 
 
 def is_address(host: str) -> bool:

@@ -169,7 +169,8 @@ class HttpSender:
             return AttemptResult(Code.SECRET_UNUSABLE, ours=True)
         try:
             origin, host, path = _parse_url(request.url, self._allow_http)
-            self._check_host_survives(origin)
+            if self.pool.proxy and not self._proxy_resolves:
+                addresses.check_proxied_url(request.url)
         except ValueError as error:
             result = AttemptResult(Code.ADDRESS_REFUSED, ours=True, advice=str(error))
         else:
@@ -177,17 +178,6 @@ class HttpSender:
             result = await (self._test(attempt) if request.is_test else self._attempt(attempt))
         self.log_advice(request, result)
         return result
-
-    def _check_host_survives(self, origin: Origin) -> None:
-        """Raise ValueError if the request could reach another site at the receiver's address.
-
-        Outside a tunnel, a proxy replaces the Host header with the vetted address (RFC 9112, section 3.2.2).
-        """
-        if self.pool.proxy and not (origin.tls or self._proxy_resolves or addresses.is_address(origin.host)):
-            raise ValueError(
-                "The proxy would drop the URL's host name. Use https://. "
-                "If the proxy refuses internal addresses itself, you can set egress_proxy_resolves instead."
-            )
 
     def log_advice(self, request: PushRequest, result: AttemptResult) -> None:
         """Log each cause of failure at most once per tenant in ten minutes.
