@@ -35,3 +35,9 @@ async def database(access: Access) -> AsyncIterator[Database]:
 def clock() -> StillClock:
     """A clock that advances only when the test moves it."""
     return StillClock()
+
+
+@pytest.fixture
+def quick_settlement(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the worker settle its results with almost no delay."""
+    monkeypatch.setattr(worker, "SETTLE_EVERY_S", 0.02)

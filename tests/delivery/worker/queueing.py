@@ -225,3 +225,10 @@ def time_out_batches(worker: Worker) -> None:
     """Expire the timeouts of the worker's batches."""
     for batch in worker._running:
         batch.timeout.reschedule(asyncio.get_running_loop().time())
+
+
+def row_of(access: Access, sequence: int) -> dict[str, Any]:
+    """Return the state of a queued delivery."""
+    columns = ["stage", "attempt", "attempt_limit", "code", "waits"]
+    query = "SELECT stage, attempt, attempt_limit, code, due_at > now() FROM queue WHERE sequence = %s"
+    return dict(zip(columns, sql(access, query, [sequence])[0], strict=True))
