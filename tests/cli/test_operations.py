@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 from ran import Cli
 
-from postseal.registry.operation import Operator, Request, Result, Table, load_operations, operation
+from postseal.registry.fields import Request, Result
+from postseal.registry.operation import Operator, Table, load_operations, operation
 
 
 class Count(Result):

@@ -27,7 +27,7 @@ from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, TENANT_SHARES, UNKNOWN_TENANT
 from postseal.errors import Unavailable
 from postseal.limits import Rate, RateLimiter
-from postseal.registry.operation import Request
+from postseal.registry.fields import Request
 from postseal.wire.envelope import decode_json
 from turns import record_turns
 from until import WAIT_LIMIT_S, until, waits_for_lock

@@ -21,7 +21,7 @@ from postseal.delivery.listing import (
     DeliveryList,
     find_page,
 )
-from postseal.registry.operation import milliseconds
+from postseal.registry.fields import milliseconds
 from postseal.rules.delivery import Code, State, Verdict
 
 

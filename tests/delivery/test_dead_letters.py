@@ -34,7 +34,7 @@ from postseal.delivery.dead_letters import (
     redrive_some,
 )
 from postseal.errors import AdminError
-from postseal.registry.operation import milliseconds
+from postseal.registry.fields import milliseconds
 from postseal.rules.delivery import Code, Verdict
 
 

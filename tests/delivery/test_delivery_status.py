@@ -40,7 +40,8 @@ from postseal.delivery.deliveries import (
 from postseal.delivery.intents import IntentQuery, list_intents
 from postseal.delivery.relay import drop_intents, take_intents
 from postseal.errors import AdminError
-from postseal.registry.operation import decode_rows, from_milliseconds, milliseconds
+from postseal.registry.fields import from_milliseconds, milliseconds
+from postseal.registry.operation import decode_rows
 from postseal.rules.delivery import Code, State, Verdict
 
 

@@ -15,7 +15,7 @@ from postseal.delivery.destination_secrets import INSERT_ENCRYPTED, TargetRow, r
 from postseal.delivery.destinations import Destination, DestinationList, DestinationsQuery
 from postseal.delivery.retirement import retire_device
 from postseal.registry.devices import DeviceName
-from postseal.registry.operation import milliseconds
+from postseal.registry.fields import milliseconds
 from postseal.rules.delivery import Code, Verdict
 
 

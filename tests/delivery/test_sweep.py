@@ -23,7 +23,7 @@ from postseal.delivery.sweep import Counts, Swept, composed_sweep, running_sweep
 from postseal.errors import AdminError, Outcome, Reason, Receipt, Refusal, Unavailable
 from postseal.feed.streams import ClosedRange, ExpiredEnvelope, RetainedEnvelope, read_page
 from postseal.registry.authentication import Role, VerifiedIdentity
-from postseal.registry.operation import Request
+from postseal.registry.fields import Request
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings

@@ -38,8 +38,9 @@ from postseal.http.server import bind, listening
 from postseal.ingest import commit
 from postseal.registry import keys
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device
+from postseal.registry.fields import Request
 from postseal.registry.keys import KeyName
-from postseal.registry.operation import Operator, Request
+from postseal.registry.operation import Operator
 from postseal.registry.signing_keys import PemFolder
 from postseal.registry.streams import NewFloor, raise_floor
 from postseal.service.compose import running_service

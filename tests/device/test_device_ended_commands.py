@@ -19,7 +19,8 @@ from postseal.delivery.destinations import delete_destination
 from postseal.delivery.pending import EXPIRE_LISTED, end_listed
 from postseal.device import Command, Device
 from postseal.errors import AdminError
-from postseal.registry.operation import Operator, Request
+from postseal.registry.fields import Request
+from postseal.registry.operation import Operator
 
 
 def settle_expired(plane: Plane) -> None:

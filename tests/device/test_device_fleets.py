@@ -37,6 +37,7 @@ from postseal.registry.credentials import (
     set_recovery,
 )
 from postseal.registry.devices import DeviceName, withdraw_all_invitations
+from postseal.registry.fields import Request
 from postseal.registry.fleet_codes import (
     FleetCodeName,
     FleetCodeQuery,
@@ -45,7 +46,7 @@ from postseal.registry.fleet_codes import (
     list_fleet_codes,
     revoke_fleet_code,
 )
-from postseal.registry.operation import Operator, Request
+from postseal.registry.operation import Operator
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 from postseal.wire.identity import generate_credential, recovery_code

@@ -31,8 +31,9 @@ from postseal.fleet.rejected_events import (
 )
 from postseal.registry import kinds, presence
 from postseal.registry.devices import DeviceName
+from postseal.registry.fields import Request
 from postseal.registry.kind_schemas import infer_schema
-from postseal.registry.operation import Operator, Request
+from postseal.registry.operation import Operator
 from postseal.settings import Settings
 from postseal.wire.envelope import PAYLOAD_TYPE
 from postseal.wire.report import REPORT_PATH

@@ -32,8 +32,8 @@ from postseal.device.http import CLAIM_PATH, HttpClient
 from postseal.device.responses import Response
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
+from postseal.registry.fields import Request
 from postseal.registry.keys import KeyName
-from postseal.registry.operation import Request
 from postseal.registry.signing_keys import write_key
 from postseal.settings import Settings
 from postseal.wire import ed25519

@@ -18,7 +18,7 @@ from postseal.delivery.relay import Relay
 from postseal.fleet import alerts
 from postseal.fleet.alert_rules import AlertKind
 from postseal.fleet.alerts import AlertFeedQuery, AlertQuery
-from postseal.registry.operation import Request
+from postseal.registry.fields import Request
 from postseal.wire import ed25519
 from postseal.wire.report import REPORT_PATH
 

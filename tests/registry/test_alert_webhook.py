@@ -17,7 +17,7 @@ from postseal.delivery.relay import Relay
 from postseal.errors import AdminError
 from postseal.fleet import alerts
 from postseal.registry.credentials import NewCredential, create_credential
-from postseal.registry.operation import Request
+from postseal.registry.fields import Request
 from postseal.settings import Settings
 
 pytestmark = pytest.mark.anyio

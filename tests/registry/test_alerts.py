@@ -15,7 +15,8 @@ from postseal.database.pool import Database
 from postseal.errors import Refused
 from postseal.fleet import alerts
 from postseal.fleet.alerts import AlertFeedQuery, AlertQuery, _observe_unclaimed
-from postseal.registry.operation import Operator, Request
+from postseal.registry.fields import Request
+from postseal.registry.operation import Operator
 from postseal.settings import Settings
 from turns import record_turns
 from until import until_async

@@ -9,7 +9,8 @@ from postseal.cli.operations import Pager
 from postseal.database.access import Access
 from postseal.registry import audit
 from postseal.registry.audit import EventQuery, list_events
-from postseal.registry.operation import Operator, milliseconds
+from postseal.registry.fields import milliseconds
+from postseal.registry.operation import Operator
 
 pytestmark = pytest.mark.anyio
 

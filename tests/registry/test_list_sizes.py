@@ -11,7 +11,8 @@ from postseal.database.access import Access
 from postseal.errors import AdminError
 from postseal.feed import subscriptions, webhooks
 from postseal.registry import devices, keys, retention, streams
-from postseal.registry.operation import AnyOperation, Operator, Request, load_operations
+from postseal.registry.fields import Request
+from postseal.registry.operation import AnyOperation, Operator, load_operations
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 

@@ -16,9 +16,10 @@ from postseal.registry import feed
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.credentials import list_credentials
 from postseal.registry.devices import DeviceName, list_invitations
+from postseal.registry.fields import MAX_PROJECTS
 from postseal.registry.fleet_codes import list_fleet_codes
 from postseal.registry.keys import list_keys
-from postseal.registry.operation import MAX_PROJECTS, Operator
+from postseal.registry.operation import Operator
 from postseal.registry.presence import Presence
 from postseal.registry.tenants import NewProject, create_project
 from postseal.wire.report import DeviceReport, OutboxReport

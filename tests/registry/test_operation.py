@@ -11,7 +11,8 @@ from fleet import as_owner, enrol, issue, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Database
 from postseal.errors import AdminError, Refused
-from postseal.registry.operation import AuditReason, Operator, ProjectFilter, Request, load_operations, operation
+from postseal.registry.fields import AuditReason, ProjectFilter, Request
+from postseal.registry.operation import Operator, load_operations, operation
 from postseal.registry.retention import NewHold, place_hold
 from postseal.settings import Settings
 from postseal.wire.identity import generate_credential

@@ -12,8 +12,9 @@ from outgoing import new_destination
 from postseal.database.access import Access
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry import keys, signing_keys
+from postseal.registry.fields import Request
 from postseal.registry.keys import KeyName
-from postseal.registry.operation import Operator, Request
+from postseal.registry.operation import Operator
 from postseal.registry.signing_keys import list_signing, list_verifying
 from postseal.rules.keys import MAX_KEYS, BlockerKind, KeyState
 from postseal.settings import Settings

@@ -27,9 +27,10 @@ from postseal.registry.credentials import (
     revoke_credential,
 )
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_all_invitations
+from postseal.registry.fields import Request
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.registry.keys import KeyName, KeysQuery
-from postseal.registry.operation import Operator, Request
+from postseal.registry.operation import Operator
 from postseal.registry.streams import NewFloor, StreamName, StreamQuery, list_streams, raise_floor, show_stream
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant, list_projects
 from until import until_async

@@ -19,7 +19,7 @@ from postseal.errors import REPEATED_PAGE, AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
 from postseal.process import exiting_on_signal
 from postseal.registry.feed import FeedKey
-from postseal.registry.operation import from_milliseconds
+from postseal.registry.fields import from_milliseconds
 from postseal.registry.streams import COLUMNS, stream_of
 from postseal.threads import run_in_thread
 from postseal.wire.envelope import MAX_INTEGER, decode_json

@@ -36,15 +36,13 @@ from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
 from postseal.errors import PARTLY_DONE, REPEATED_PAGE, TENANT_FENCED, AdminError, PostsealError, Refused, Unavailable
 from postseal.process import explaining_forced_exit, explaining_interruption, run_until_signal
+from postseal.registry.fields import Field, Request, SecretResult
 from postseal.registry.operation import (
     TENANT_HEADER,
     TENANT_PARAMETER,
     AnyOperation,
     Document,
-    Field,
     Operator,
-    Request,
-    SecretResult,
     Table,
     View,
     document_of,

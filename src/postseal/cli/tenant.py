@@ -17,7 +17,7 @@ from postseal.database.access import Access
 from postseal.database.embedded import find_libpq_variables
 from postseal.errors import StartupError, Unavailable
 from postseal.process import explaining_interruption, run_until_signal
-from postseal.registry.operation import check_reason
+from postseal.registry.fields import check_reason
 from postseal.settings import Settings, load_settings
 
 MOVE_INTERRUPTED = (

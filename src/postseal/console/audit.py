@@ -13,8 +13,8 @@ from postseal.http.responses import NO_STORE, Response, from_content
 from postseal.ingest.store import ENVELOPE
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.credentials import CredentialQuery, list_credentials
+from postseal.registry.fields import Request
 from postseal.registry.keys import KeysQuery, list_keys
-from postseal.registry.operation import Request
 from postseal.registry.retention import list_holds, show_retention
 from postseal.registry.signing_keys import list_signing_keys
 from postseal.registry.tenants import list_logins

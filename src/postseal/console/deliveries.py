@@ -20,7 +20,7 @@ from postseal.delivery.store import STATE
 from postseal.errors import AdminError
 from postseal.feed.events import read_stored
 from postseal.http.responses import Response
-from postseal.registry.operation import EPOCH, Id, Request
+from postseal.registry.fields import EPOCH, Id, Request
 from postseal.rules.delivery import Code
 from postseal.wire.envelope import MAX_INTEGER, decode_json
 

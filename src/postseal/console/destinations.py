@@ -7,7 +7,7 @@ from postseal.console.visit import PAGE_ROWS, NamePrefix, Page, Visit
 from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.destinations import IN_USE, PAUSED, SELECT, UNHEALTHY, Destination
 from postseal.errors import Reason, Refused
-from postseal.registry.operation import Id, Request
+from postseal.registry.fields import Id, Request
 
 RECENT_DELIVERIES: Final = 10
 

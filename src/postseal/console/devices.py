@@ -11,9 +11,9 @@ from postseal.fleet.rejected_events import RejectedEventQuery, list_rejected_eve
 from postseal.http.responses import Response
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.devices import MAX_PAGE_PROJECTS, DeviceName, InvitationQuery, list_invitations
+from postseal.registry.fields import Id, Request
 from postseal.registry.fleet_codes import FleetCodeQuery, list_fleet_codes
 from postseal.registry.keys import KeysQuery, list_keys
-from postseal.registry.operation import Id, Request
 from postseal.registry.streams import StreamName, show_stream
 
 TIMELINE_ROWS: Final = 6

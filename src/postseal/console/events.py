@@ -11,7 +11,7 @@ from postseal.errors import Reason, Refused
 from postseal.feed.events import MAX_EVENTS, KindFilter, Position, StoredEvent, read_stored
 from postseal.feed.subscriptions import list_subscriptions
 from postseal.feed.webhooks import list_webhooks
-from postseal.registry.operation import Id, Request, Time, milliseconds
+from postseal.registry.fields import Id, Request, Time, milliseconds
 from postseal.wire import ed25519
 from postseal.wire.envelope import MAX_INTEGER, to_base64url, unwrap, wrap
 

@@ -15,23 +15,18 @@ from postseal.console.visit import NONE, Page, Visit, names_tenant, operations
 from postseal.delivery.sweep import sweep_now
 from postseal.errors import PARTLY_DONE, AdminError, Reason, Refused, Unavailable
 from postseal.http.routing import check_raw_data, max_request_bytes
+from postseal.registry.fields import Field, Request, SecretResult, broken_rule, fields_of, parse_time
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     AnyOperation,
     Document,
-    Field,
     In,
     Repeated,
-    Request,
-    SecretResult,
     Table,
     View,
-    broken_rule,
     check_data_size,
     document_of,
-    fields_of,
-    parse_time,
     render,
 )
 from postseal.wire.envelope import decode_json

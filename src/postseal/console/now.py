@@ -18,7 +18,7 @@ from postseal.feed.pusher import WEBHOOKS_OVERDUE
 from postseal.feed.webhooks import list_webhooks
 from postseal.fleet.alert_rules import AlertKind
 from postseal.fleet.alerts import Alert, show_alert_status
-from postseal.registry.operation import Request
+from postseal.registry.fields import Request
 from postseal.rules.delivery import Verdict
 
 

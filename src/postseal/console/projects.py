@@ -7,7 +7,7 @@ from msgspec import Struct
 from postseal.console.rendering import redirect
 from postseal.console.visit import NONE, PAGE_ROWS, NamePrefix, Page, Visit
 from postseal.http.responses import Response
-from postseal.registry.operation import Id, Request
+from postseal.registry.fields import Id, Request
 
 
 class TenantQuery(Request):

@@ -20,7 +20,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from postseal.console.visit import HIDDEN, NONE, Page, Visit
 from postseal.errors import Reason, Refusal
 from postseal.http.responses import NO_STORE, Header, Response, from_content, problem
-from postseal.registry.operation import from_milliseconds
+from postseal.registry.fields import from_milliseconds
 from postseal.rules.delivery import ADVICE, Code, EnqueueCode
 
 HEADERS: Final[tuple[Header, ...]] = (

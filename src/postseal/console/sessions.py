@@ -18,17 +18,8 @@ from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity, require_role
 from postseal.registry.devices import refuse_reserved
-from postseal.registry.operation import (
-    NONCE_LIFETIME,
-    Id,
-    Operator,
-    Request,
-    Result,
-    SecretResult,
-    doc,
-    operation,
-    record_event,
-)
+from postseal.registry.fields import Id, Request, Result, SecretResult, doc
+from postseal.registry.operation import NONCE_LIFETIME, Operator, operation, record_event
 from postseal.settings import Settings
 
 LINK_PREFIX: Final = "psl_"

@@ -14,16 +14,8 @@ from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.sweep import sweep_now
 from postseal.errors import Reason, Refused
 from postseal.http.responses import status_of
-from postseal.registry.operation import (
-    AnyOperation,
-    In,
-    Operation,
-    Operator,
-    Out,
-    Request,
-    Row,
-    load_operations,
-)
+from postseal.registry.fields import Request
+from postseal.registry.operation import AnyOperation, In, Operation, Operator, Out, Row, load_operations
 from postseal.service.compose import Service
 
 NONE: Final = "-"

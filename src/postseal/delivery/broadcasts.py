@@ -23,22 +23,14 @@ from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
 from postseal.errors import Reason, Refused, Unavailable
+from postseal.registry.fields import Id, IdempotencyKey, Limit, ProjectId, Request, Result, Uuid, doc, milliseconds
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     ROWS_PER_PERMIT,
     Document,
-    Id,
-    IdempotencyKey,
-    Limit,
     Operator,
-    ProjectId,
-    Request,
-    Result,
     Table,
-    Uuid,
     View,
-    doc,
-    milliseconds,
     operation,
     record_event,
 )

@@ -21,21 +21,8 @@ from postseal.delivery.listing import Cursor, DeliveriesQuery, PageLimit
 from postseal.delivery.pending import settle_if_expired
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import (
-    DeviceFilter,
-    DeviceId,
-    Document,
-    IdempotencyKey,
-    Operator,
-    ProjectId,
-    Request,
-    Result,
-    Uuid,
-    View,
-    decode_rows,
-    doc,
-    operation,
-)
+from postseal.registry.fields import DeviceFilter, DeviceId, IdempotencyKey, ProjectId, Request, Result, Uuid, doc
+from postseal.registry.operation import Document, Operator, View, decode_rows, operation
 from postseal.rules.delivery import State
 from postseal.wire.envelope import decode_json
 from postseal.wire.payload import MAX_VALUE_BYTES

@@ -35,21 +35,8 @@ from postseal.delivery.pending import (
 )
 from postseal.delivery.sweep import block_sweep
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import (
-    EPOCH,
-    ROWS_PER_PERMIT,
-    Document,
-    Operator,
-    ProjectFilter,
-    Request,
-    Result,
-    Time,
-    decode_rows,
-    doc,
-    from_milliseconds,
-    milliseconds,
-    operation,
-)
+from postseal.registry.fields import EPOCH, ProjectFilter, Request, Result, Time, doc, from_milliseconds, milliseconds
+from postseal.registry.operation import ROWS_PER_PERMIT, Document, Operator, decode_rows, operation
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.payload import ID
 

@@ -21,23 +21,8 @@ from postseal.delivery.intents import SHOW_INTENT, UnsignedIntent
 from postseal.delivery.queue import HEAD, NEXT_ATTEMPT, SOLE_WORKER
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import (
-    Document,
-    Id,
-    IdempotencyKey,
-    Operator,
-    ProjectId,
-    Request,
-    Result,
-    Table,
-    Uuid,
-    View,
-    decode_rows,
-    doc,
-    from_milliseconds,
-    operation,
-    record_event,
-)
+from postseal.registry.fields import Id, IdempotencyKey, ProjectId, Request, Result, Uuid, doc, from_milliseconds
+from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
 from postseal.rules.delivery import ADVICE, MAX_TRIES, Code
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, decode_json

@@ -36,7 +36,8 @@ from postseal.delivery.push.secrets import (
 from postseal.errors import AdminError, Reason, StartupError, Unavailable
 from postseal.limits import Cache
 from postseal.private_files import exists
-from postseal.registry.operation import INSERT_PLATFORM_EVENT, Document, Operator, Result, SecretResult, View, doc
+from postseal.registry.fields import Result, SecretResult, doc
+from postseal.registry.operation import INSERT_PLATFORM_EVENT, Document, Operator, View
 from postseal.rules.delivery import Code
 from postseal.settings import Settings
 

@@ -32,21 +32,8 @@ from postseal.delivery.queue import HEAD, NO_RECENT_SUCCESS, Mode, bring_forward
 from postseal.delivery.store import new_id
 from postseal.errors import AdminError, Reason, Unavailable
 from postseal.registry import streams
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    AuditReason,
-    Document,
-    Id,
-    Limit,
-    Operator,
-    ProjectFilter,
-    Request,
-    Result,
-    Table,
-    View,
-    doc,
-    operation,
-)
+from postseal.registry.fields import AuditReason, Id, Limit, ProjectFilter, Request, Result, doc
+from postseal.registry.operation import DEFAULT_LIMIT, Document, Operator, Table, View, operation
 from postseal.rules.delivery import ADVICE, AttemptResult, Code
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import ID

@@ -17,17 +17,8 @@ from postseal.delivery.pending import (
     project_table,
 )
 from postseal.errors import AdminError
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    IdempotencyKey,
-    Limit,
-    Operator,
-    ProjectFilter,
-    Request,
-    Result,
-    doc,
-    operation,
-)
+from postseal.registry.fields import IdempotencyKey, Limit, ProjectFilter, Request, Result, doc
+from postseal.registry.operation import DEFAULT_LIMIT, Operator, operation
 from postseal.rules.delivery import EnqueueCode
 
 INTENT: LiteralString = """

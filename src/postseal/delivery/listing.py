@@ -9,16 +9,8 @@ from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery.deliveries import PATH, STATEMENT_STATE, StateName
 from postseal.delivery.pending import LAST_ID, DestinationFilter, Scope
 from postseal.delivery.queue import NEXT_ATTEMPT
-from postseal.registry.operation import (
-    IdempotencyKey,
-    Operator,
-    ProjectId,
-    Request,
-    Result,
-    decode_rows,
-    doc,
-    operation,
-)
+from postseal.registry.fields import IdempotencyKey, ProjectId, Request, Result, doc
+from postseal.registry.operation import Operator, decode_rows, operation
 from postseal.wire.payload import ID
 
 MAX_PAGE_ROWS = 100

@@ -21,18 +21,8 @@ from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import broadcast_queue
 from postseal.delivery.queue import COUNT_SETTLED
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import (
-    ROWS_PER_PERMIT,
-    Document,
-    Id,
-    Operator,
-    ProjectFilter,
-    Request,
-    Result,
-    Table,
-    doc,
-    operation,
-)
+from postseal.registry.fields import Id, ProjectFilter, Request, Result, doc
+from postseal.registry.operation import ROWS_PER_PERMIT, Document, Operator, Table, operation
 from postseal.rules.delivery import Code
 
 MAX_STEP_ROWS = 1_000

@@ -19,7 +19,7 @@ from postseal.delivery.failover import READ_TIMELINE, check_timeline, count_skip
 from postseal.delivery.queue import QueueKey, expire_replaced
 from postseal.errors import Unavailable
 from postseal.registry import signing_keys
-from postseal.registry.operation import from_milliseconds
+from postseal.registry.fields import from_milliseconds
 from postseal.registry.signing_keys import SigningKey
 from postseal.rules.delivery import State
 

@@ -32,7 +32,8 @@ from postseal.delivery.failover import find_rollback
 from postseal.errors import AdminError, Reason
 from postseal.logs import Throttle, cause_of
 from postseal.registry.feed import FeedKey, trim
-from postseal.registry.operation import Document, Operator, Request, Result, operation
+from postseal.registry.fields import Request, Result
+from postseal.registry.operation import Document, Operator, operation
 from postseal.settings import Settings
 from postseal.tasks import in_background, wait_until_set
 

@@ -20,7 +20,8 @@ from postseal.database.transaction import read_rows
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.registry.authentication import BYTES_PER_PERMIT
 from postseal.registry.feed import FeedKey
-from postseal.registry.operation import DEFAULT_LIMIT, EPOCH, Result, doc
+from postseal.registry.fields import EPOCH, Result, doc
+from postseal.registry.operation import DEFAULT_LIMIT
 from postseal.wire.envelope import MAX_INTEGER, wrap
 
 CLOUDEVENTS: Final = "application/cloudevents-batch+json"

@@ -14,8 +14,9 @@ from postseal.database.transaction import SET_PLANS, Connection
 from postseal.feed.events import EncodedEnvelope, read_stored
 from postseal.registry import streams
 from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.fields import Result, milliseconds
 from postseal.registry.keys import ACCEPT_UNTIL_NOW, STATE_NOW
-from postseal.registry.operation import Result, milliseconds, out_of_scope
+from postseal.registry.operation import out_of_scope
 from postseal.registry.streams import Stream
 from postseal.wire.envelope import to_base64url, wrap
 

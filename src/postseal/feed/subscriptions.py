@@ -16,22 +16,8 @@ from postseal.errors import Reason, Refused
 from postseal.feed.events import MAX_PARTITIONS, KindFilter, Position, Selection
 from postseal.registry import kinds, streams
 from postseal.registry.feed import FeedKey, read_heads
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    DeviceFilter,
-    Id,
-    Limit,
-    Operator,
-    PairCursor,
-    ProjectFilter,
-    ProjectId,
-    Request,
-    Result,
-    decode_rows,
-    doc,
-    operation,
-    record_event,
-)
+from postseal.registry.fields import DeviceFilter, Id, Limit, PairCursor, ProjectFilter, ProjectId, Request, Result, doc
+from postseal.registry.operation import DEFAULT_LIMIT, Operator, decode_rows, operation, record_event
 
 MAX_SUBSCRIPTIONS = 100
 """Per project, and approximate. An exact limit needs the feed's lock, for which ingest would wait."""

@@ -25,7 +25,8 @@ from postseal.feed import subscriptions
 from postseal.feed.events import KindFilter
 from postseal.feed.subscriptions import NAMED, OptionalTarget, SubscriptionName, SubscriptionQuery, SubscriptionSettings
 from postseal.registry.feed import FeedKey
-from postseal.registry.operation import DeviceFilter, Document, Operator, Result, View, doc, operation
+from postseal.registry.fields import DeviceFilter, Result, doc
+from postseal.registry.operation import Document, Operator, View, operation
 
 PATH: Final = "/v1/admin/projects/{project}/webhooks"
 

@@ -33,18 +33,8 @@ from postseal.fleet.alert_rules import RULES, UNCLAIMED, AlertKind, Rule
 from postseal.limits import metered, pause_if_busy
 from postseal.logs import logging_errors
 from postseal.registry import signing_keys
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    Id,
-    Limit,
-    Operator,
-    ProjectFilter,
-    ProjectId,
-    Request,
-    Result,
-    doc,
-    operation,
-)
+from postseal.registry.fields import Id, Limit, ProjectFilter, ProjectId, Request, Result, doc
+from postseal.registry.operation import DEFAULT_LIMIT, Operator, operation
 from postseal.rules.delivery import EnqueueCode
 from postseal.tasks import repeating
 from postseal.wire.envelope import MAX_INTEGER

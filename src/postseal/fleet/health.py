@@ -12,20 +12,8 @@ from msgspec import Meta
 from postseal.database.transaction import SET_PLANS
 from postseal.registry.devices import DeviceName, limit_page, require_visible
 from postseal.registry.enrolment import FIND_RECOVERABLE
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    Document,
-    Id,
-    Limit,
-    Operator,
-    ProjectFilter,
-    ProjectId,
-    Request,
-    Result,
-    Table,
-    doc,
-    operation,
-)
+from postseal.registry.fields import Id, Limit, ProjectFilter, ProjectId, Request, Result, doc
+from postseal.registry.operation import DEFAULT_LIMIT, Document, Operator, Table, operation
 from postseal.registry.tenants import list_projects
 from postseal.wire.report import UNKNOWN_LOSS
 

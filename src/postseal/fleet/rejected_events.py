@@ -11,17 +11,8 @@ from postseal.delivery.enqueue import DeliveryRequest
 from postseal.delivery.store import new_id
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.registry.devices import DeviceName, require_visible
-from postseal.registry.operation import (
-    Document,
-    Operator,
-    ProjectFilter,
-    ProjectId,
-    Result,
-    Table,
-    View,
-    doc,
-    operation,
-)
+from postseal.registry.fields import ProjectFilter, ProjectId, Result, doc
+from postseal.registry.operation import Document, Operator, Table, View, operation
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import OUTBOX_RETRY
 from postseal.wire.report import OVERDUE_S, RejectedEvent, ReportReceipt

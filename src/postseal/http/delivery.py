@@ -49,7 +49,8 @@ from postseal.http.routing import (
 )
 from postseal.limits import share_of
 from postseal.registry.authentication import BYTES_PER_PERMIT, CALL_PERMITS, Role, VerifiedIdentity, caller_key
-from postseal.registry.operation import ROWS_PER_PERMIT, Id, IdempotencyKey, Uuid, milliseconds
+from postseal.registry.fields import Id, IdempotencyKey, Uuid, milliseconds
+from postseal.registry.operation import ROWS_PER_PERMIT
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
 from postseal.wire.envelope import (

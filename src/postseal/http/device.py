@@ -29,8 +29,8 @@ from postseal.limits import Rate, RateLimiter
 from postseal.registry import enrolment
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key
 from postseal.registry.devices import code_hash
+from postseal.registry.fields import Id, milliseconds
 from postseal.registry.kinds import read_kind_names
-from postseal.registry.operation import Id, milliseconds
 from postseal.registry.signing_keys import Keysets, list_verifying, read_keyset
 from postseal.service.compose import Service
 from postseal.wire.envelope import from_base64url, to_base64url

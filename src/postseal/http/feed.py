@@ -41,8 +41,9 @@ from postseal.limits import Cache
 from postseal.registry import streams
 from postseal.registry.authentication import CALL_PERMITS, RateLimited, Role
 from postseal.registry.feed import FeedKey
+from postseal.registry.fields import DeviceFilter, Limit, Request, Result, Uuid, doc
 from postseal.registry.kinds import read_kind_names
-from postseal.registry.operation import DEFAULT_LIMIT, DeviceFilter, Limit, Request, Result, Uuid, doc
+from postseal.registry.operation import DEFAULT_LIMIT
 from postseal.service.compose import Service
 from postseal.wire.payload import BUILT_IN_KINDS
 

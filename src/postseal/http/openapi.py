@@ -20,7 +20,7 @@ from postseal.http.request import Request
 from postseal.http.responses import Problem, Response, from_content, status_of
 from postseal.http.routing import JSON, PATH_TYPES, SCHEMAS, Content, Route, public_route
 from postseal.http.streams import ITEM_TYPES
-from postseal.registry.operation import Id
+from postseal.registry.fields import Id
 from postseal.wire.payload import Kinds, envelope_schema, payload_schema
 
 Json = dict[str, Any]

@@ -31,19 +31,8 @@ from postseal.registry.authentication import (
     require_role,
     verify,
 )
-from postseal.registry.operation import (
-    TENANT_HEADER,
-    TENANT_PARAMETER,
-    Id,
-    IdempotencyKey,
-    Keyid,
-    Operation,
-    Uuid,
-    broken_rule,
-    fields_of,
-    load_operations,
-    out_of_scope,
-)
+from postseal.registry.fields import Id, IdempotencyKey, Keyid, Uuid, broken_rule, fields_of
+from postseal.registry.operation import TENANT_HEADER, TENANT_PARAMETER, Operation, load_operations, out_of_scope
 from postseal.service.compose import Service
 from postseal.tasks import Waiter
 from postseal.wire.envelope import decode_json

@@ -10,7 +10,8 @@ from postseal.feed import streams
 from postseal.feed.streams import ClosedRange, ExpiredEnvelope, ProducerKey, RetainedEnvelope
 from postseal.http.routing import ApiRequest, Nothing, Route, Router, WaitSeconds, any_of
 from postseal.registry.authentication import Role
-from postseal.registry.operation import DEFAULT_LIMIT, Limit
+from postseal.registry.fields import Limit
+from postseal.registry.operation import DEFAULT_LIMIT
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
 from postseal.service.compose import Service
 from postseal.wire.envelope import MAX_INTEGER

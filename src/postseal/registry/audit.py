@@ -12,20 +12,8 @@ from msgspec import Meta, structs
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import AdminError, Outcome, Reason
 from postseal.registry.devices import require_visible
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    Document,
-    Id,
-    Limit,
-    Operator,
-    ProjectFilter,
-    Request,
-    Result,
-    Table,
-    Time,
-    doc,
-    operation,
-)
+from postseal.registry.fields import Id, Limit, ProjectFilter, Request, Result, Time, doc
+from postseal.registry.operation import DEFAULT_LIMIT, Document, Operator, Table, operation
 from postseal.wire.envelope import MAX_INTEGER
 
 MAX_SCANNED = 10_000

@@ -15,13 +15,10 @@ from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.devices import current_projects_of, refuse_reserved, require_visible
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    ROWS_PER_STEP,
+from postseal.registry.fields import (
     DeviceFilter,
     Id,
     Limit,
-    Operator,
     ProjectIds,
     Request,
     Result,
@@ -29,8 +26,8 @@ from postseal.registry.operation import (
     Uuid,
     doc,
     milliseconds,
-    operation,
 )
+from postseal.registry.operation import DEFAULT_LIMIT, ROWS_PER_STEP, Operator, operation
 from postseal.wire.identity import generate_credential
 
 MAX_EXPIRED: Final = 200

@@ -15,21 +15,8 @@ from msgspec import Meta, Struct
 from postseal.database.pool import Connection
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    ROWS_PER_STEP,
-    DeviceId,
-    Document,
-    Id,
-    Limit,
-    Operator,
-    ProjectIds,
-    Request,
-    Result,
-    SecretResult,
-    doc,
-    operation,
-)
+from postseal.registry.fields import DeviceId, Id, Limit, ProjectIds, Request, Result, SecretResult, doc
+from postseal.registry.operation import DEFAULT_LIMIT, ROWS_PER_STEP, Document, Operator, operation
 
 RESERVED_DEVICE = "controlplane"
 """The producer of the service's own envelopes (protocol section 1), and the account of its own audit events."""

@@ -16,22 +16,8 @@ from postseal.database.timestamps import LATEST
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry import devices
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    DeviceFilter,
-    DeviceId,
-    Document,
-    Keyid,
-    Limit,
-    Operator,
-    Request,
-    Result,
-    Table,
-    View,
-    doc,
-    milliseconds,
-    operation,
-)
+from postseal.registry.fields import DeviceFilter, DeviceId, Keyid, Limit, Request, Result, doc, milliseconds
+from postseal.registry.operation import DEFAULT_LIMIT, Document, Operator, Table, View, operation
 from postseal.registry.retention import is_on_hold
 from postseal.rules import keys as rules
 from postseal.rules.keys import MAX_KEYS, Blocker, BlockerKind, KeyState, Use

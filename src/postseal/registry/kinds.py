@@ -20,6 +20,7 @@ from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
 from postseal.limits import Cache, pause_if_busy
 from postseal.private_files import exists
+from postseal.registry.fields import Id, Request, Result, doc
 from postseal.registry.kind_schemas import (
     MAX_KINDS,
     MAX_SCHEMA_BYTES,
@@ -30,7 +31,7 @@ from postseal.registry.kind_schemas import (
     infer_schema,
     parse_schema,
 )
-from postseal.registry.operation import Id, Operator, Request, Result, doc, operation
+from postseal.registry.operation import Operator, operation
 from postseal.wire.payload import BUILT_IN_KINDS, CUSTOM_KIND, Kind
 
 CACHE_TTL_S: Final = 2.0

@@ -12,19 +12,8 @@ from msgspec import Meta
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import (
-    AuditReason,
-    Document,
-    Id,
-    Operator,
-    ProjectFilter,
-    Request,
-    Result,
-    Table,
-    View,
-    doc,
-    operation,
-)
+from postseal.registry.fields import AuditReason, Id, ProjectFilter, Request, Result, doc
+from postseal.registry.operation import Document, Operator, Table, View, operation
 from postseal.settings import MAX_RETENTION_DAYS
 
 MAX_HOLDS: Final = 100

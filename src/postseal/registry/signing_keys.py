@@ -32,7 +32,8 @@ from postseal.limits import Cache
 from postseal.logs import where
 from postseal.private_files import exists, read_private, sync_folder, write_private
 from postseal.registry import keys
-from postseal.registry.operation import Operator, Request, Result, milliseconds, operation
+from postseal.registry.fields import Request, Result, milliseconds
+from postseal.registry.operation import Operator, operation
 from postseal.registry.retention import is_on_hold
 from postseal.rules.delivery import EnqueueCode
 from postseal.rules.keys import MAX_KEYS, KeyState

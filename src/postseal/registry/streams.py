@@ -9,22 +9,8 @@ from psycopg.rows import TupleRow
 from postseal.database.transaction import Connection
 from postseal.errors import AdminError, Reason
 from postseal.registry import feed
-from postseal.registry.operation import (
-    DEFAULT_LIMIT,
-    AuditReason,
-    Document,
-    Id,
-    Limit,
-    Operator,
-    PairCursor,
-    ProjectFilter,
-    ProjectId,
-    Request,
-    Result,
-    Table,
-    doc,
-    operation,
-)
+from postseal.registry.fields import AuditReason, Id, Limit, PairCursor, ProjectFilter, ProjectId, Request, Result, doc
+from postseal.registry.operation import DEFAULT_LIMIT, Document, Operator, Table, operation
 from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
 
 MAX_RANGES_IN_LISTS: Final = 100

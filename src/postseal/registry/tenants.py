@@ -10,17 +10,8 @@ from msgspec import field
 from psycopg.errors import LockNotAvailable, QueryCanceled
 
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import (
-    MAX_PROJECTS,
-    Document,
-    Id,
-    Operator,
-    ProjectIds,
-    Request,
-    Result,
-    doc,
-    operation,
-)
+from postseal.registry.fields import MAX_PROJECTS, Id, ProjectIds, Request, Result, doc
+from postseal.registry.operation import Document, Operator, operation
 
 
 class NewTenant(Request):
