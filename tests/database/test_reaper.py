@@ -101,6 +101,17 @@ def test_the_reaper_leaves_a_server_that_does_not_answer(access: Access, monkeyp
             until(has_reconnected)
 
 
+def test_a_default_role_does_not_hide_the_logins_frozen_session(access: Access):
+    limited = replace(access, owner=f"{access.owner} options=-crole={access.prefix}_owner")
+    reaper = Reaper(limited, LOG)
+    with closing(psycopg.connect(access.owner)) as client, capture_logs() as logs:
+        client.pgconn.exec_(b"CREATE TEMP TABLE lines (); COPY lines FROM STDIN")
+        until(lambda: wait_event(access, client) == "active/ClientRead")
+        for now_s in (0, module.FROZEN_AFTER_S):
+            check(reaper, limited, now_s)
+        assert [event["backend"] for event in logs] == [client.info.backend_pid]
+
+
 def test_a_copy_is_terminated_only_when_it_stops(access: Access):
     """An idle connection and another program's transaction are left alone."""
     reaper = Reaper(access, LOG)

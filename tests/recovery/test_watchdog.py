@@ -67,7 +67,7 @@ def test_the_server_ends_a_command_that_froze_in_a_copy(
     monkeypatch.setattr(watchdog, "FROZEN_AFTER_S", 0.1)
     monkeypatch.setattr(watchdog, "GUARD_EVERY_S", 0.02)
     sessions = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'frozen'"
-    conninfo = f"{access.owner} application_name=frozen"
+    conninfo = f"{access.owner} application_name=frozen options=-crole={access.prefix}_owner"  # A default role.
     with as_owner(access) as owner, closing(psycopg.connect(conninfo)) as client, watchdog.watching(client, conninfo):
         guards = f"{sessions} AND query LIKE '%DO $$%'"
         until(lambda: owner.execute(guards).rowcount == 1)

@@ -438,7 +438,11 @@ class Reaper:
 
 
 async def _fetch(connection: Connection, query: LiteralString, parameters: dict[str, bytes]) -> list[tuple[Any, ...]]:
-    # Behind a pooler, the session has the default search path. This setting lasts for one exchange.
-    calls = [Statement(SET_CATALOG_PATH)(), Statement(query)(**parameters)]
+    # Behind a pooler, the session has the default search path. A login's default role cannot see the login's sessions.
+    # Both settings last for one exchange.
+    calls = [
+        Statement(f"{SET_CATALOG_PATH}, pg_catalog.set_config('role', 'none', true)")(),
+        Statement(query)(**parameters),
+    ]
     _, result = await within_deadline(connection, exchange(connection, calls), CHECK_DEADLINE_S)
     return result.rows

@@ -126,7 +126,8 @@ def _guard(conninfo: str, pid: int, stop: threading.Event) -> None:
     has_worked = False  # A later failure is probably an outage, which the command reports itself.
     while not stop.is_set():
         with suppress(psycopg.Error, OSError), closing(psycopg.connect(conninfo, autocommit=True)) as connection:
-            connection.execute("SET statement_timeout = 0; DO 'BEGIN END'")  # The login may lack plpgsql.
+            # A login's default role cannot see the login's sessions. DO fails if the login may not use plpgsql.
+            connection.execute("SET ROLE NONE; SET statement_timeout = 0; DO 'BEGIN END'")
             has_worked = True
             if stop.is_set():
                 return
