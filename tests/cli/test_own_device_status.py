@@ -142,6 +142,12 @@ def test_status_says_that_no_process_receives_without_calling_it_a_problem(
     assert not is_receiving()
 
 
+def test_status_does_not_guess_at_processes_on_a_read_only_disk(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    assert "No process" in device("status").out
+    monkeypatch.setattr(own_device.Home, "is_read_only", lambda _home: True)
+    assert "No process" not in device("status").out
+
+
 def test_status_says_that_no_process_uploads_without_calling_it_a_problem(
     device: Machine, monkeypatch: pytest.MonkeyPatch
 ):

@@ -108,6 +108,7 @@ def test_a_sync_does_not_clear_the_failure_of_a_send_without_a_key(
     assert "outbox works again" not in caplog.text
     (home / "lost").rename(home / "keys")
     assert problems(restarted) == {"outbox": "key_unusable"}, "the status may run as another user than the application"
+    assert restarted.status().conditions[0].advice.startswith("This process can use the key now.")
     send(restarted, 2)
     assert problems(restarted) == {}
 

@@ -303,6 +303,12 @@ def test_a_failed_disk_is_neither_a_bad_key_nor_read_only(device: Device, monkey
     assert database_error(device._home.database, sqlite3.SQLITE_CANTOPEN).advice == "Check this disk: see `dmesg`."
 
 
+def test_a_home_without_write_permission_is_not_blamed_on_the_disk(home: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(errno.EACCES, "Permission denied")))
+    error = database_error(home / "device.db", sqlite3.SQLITE_READONLY)
+    assert (error.problem, "chmod" in error.advice) == (f"{home} cannot be written: Permission denied", True)
+
+
 def test_a_loss_of_unknown_size_is_reported(plane: Plane, home: Path, opened: Opened):
     with Device(home) as device:
         send(device, 1, 2, 3)

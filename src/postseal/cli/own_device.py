@@ -589,14 +589,16 @@ def _status(args: Namespace) -> None:
     awaits_sync = _awaits_sync(status, home)
     if not args.as_json:
         _print_status(status)
-        if args.command == "status" and awaits_sync:  # No condition: a timer may run the next sync.
+        if args.command != "status" or home.is_read_only():  # A read-only home does not show which processes run.
+            return
+        if awaits_sync:  # No condition: a timer may run the next sync.
             echo(f"No process is uploading the pending events now. If they stay pending: {SYNC_ADVICE}")
         # A receiver that fails also has no lock while it pauses. Its condition has the better advice.
         is_explained = any(
             each.subject == "receiver" or (each.subject == "receiving" and each.pid and system.is_running(each.pid))
             for each in status.conditions
         )
-        if args.command == "status" and not (is_receiving or is_explained):  # No condition: many devices only send.
+        if not (is_receiving or is_explained):  # No condition: many devices only send.
             echo(f"No process is receiving commands now. If this device needs them: {START_ADVICE}")
         return
     identity = record(status.identity) if status.identity else {}

@@ -288,7 +288,7 @@ def disk_full(file: Path) -> OutboxFull:
 def database_error(file: Path, code: int) -> HomeUnusable:
     """Return the error for one of the result codes in MESSAGES."""
     if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY) and not system.is_read_only(file.parent):
-        if system.find_write_errno(file.parent) == errno.EIO:
+        if (write_errno := system.find_write_errno(file.parent)) == errno.EIO:
             return file_error(file, "used", OSError(errno.EIO, os.strerror(errno.EIO)))
         if system.lacks_descriptors(CONNECT_DESCRIPTORS):
             return file_error(file, "opened", OSError(errno.EMFILE, os.strerror(errno.EMFILE)))
@@ -296,6 +296,8 @@ def database_error(file: Path, code: int) -> HomeUnusable:
         for path in (file, *filter(os.path.exists, sidecars)):
             if not os.access(path, os.R_OK | os.W_OK):
                 return file_error(path, "used", PermissionError(errno.EACCES, os.strerror(errno.EACCES)))
+        if write_errno in (errno.EACCES, errno.EPERM):
+            return file_error(file.parent, "written", OSError(write_errno, os.strerror(write_errno)))
     if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL) and system.refuses_locks(file.parent):
         return file_error(file, "locked", OSError(errno.ENOLCK, os.strerror(errno.ENOLCK)))
     problem, advice = MESSAGES[code]

@@ -41,6 +41,7 @@ from postseal.errors import (
     RETRIES,
     DeviceError,
     HomeUnusable,
+    KeyUnusable,
     NotEnrolled,
     OutboxFull,
     Reason,
@@ -255,8 +256,8 @@ def _status(
                 f" If the service refused every attempt, you can delete {home.enrolling} instead."
             )
             conditions.append(Condition("enrolment", "enrolment_unfinished", text, advice))
-        if checks_key and (fault := _check_key(home, identity)):
-            conditions = [each for each in conditions if (each.subject, each.code) != ("outbox", fault.code)] + [fault]
+        if checks_key:
+            conditions = _merge_key_check(conditions, _check_key(home, identity))
     silence_s = ((identity and identity.since_contact_ms()) or 0) / 1_000
     if (idle_s := min(pending_age_s, home.idle_s("syncing"))) > UNATTENDED_S:
         text = (
@@ -269,6 +270,19 @@ def _status(
         conditions.append(Condition("sending", "interrupted", text, INTERRUPTED_ADVICE))
     identity = identity and replace(identity, credential="")  # Applications log the status, or send it elsewhere.
     return Status(identity, streams, rejected, [*conditions, *past_repairs(home.database)])
+
+
+def _merge_key_check(conditions: list[Condition], fault: Condition | None) -> list[Condition]:
+    """A successful check does not remove the application's failure, because the application may have fewer rights."""
+    if fault:
+        return [each for each in conditions if (each.subject, each.code) != ("outbox", fault.code)] + [fault]
+    note = "This process can use the key now. If the application can too, its next event clears this problem."
+    return [
+        msgspec.structs.replace(each, advice=f"{note} Otherwise: {each.advice}")
+        if (each.subject, each.code) == ("outbox", KeyUnusable.code)
+        else each
+        for each in conditions
+    ]
 
 
 def _check_key(home: Home, identity: Identity) -> Condition | None:
