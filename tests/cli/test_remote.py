@@ -383,6 +383,12 @@ def test_an_invitation_that_adds_a_key_warns_every_caller(local: Cli, remote: Cl
         ran = run("device", "invite", tenant, "d1", "--project", "apollo", "--add-key", "--json")
         assert (ran.code, json.loads(ran.out)["device"]) == (0, "d1")
         assert "warning: this invitation does not revoke the old keys and credentials" in ran.err
+        assert "the device leaves" not in ran.err
+
+
+def test_an_invitation_names_the_projects_that_the_device_will_leave(local: Cli, tenant: str) -> None:
+    assert local("project", "create", tenant, "zeus").code == 0
+    assert "the device leaves apollo. " in local("device", "invite", tenant, "d1", "--project", "zeus", "--add-key").err
 
 
 @pytest.mark.parametrize("has_commands", [True, False])

@@ -157,7 +157,8 @@ async def _move(connection: Connection, feed: FeedKey, name: str, target: Target
     head = (await read_heads(connection, [feed])).get(feed, 0)
     position = 0 if target == "start" else head if target == "now" else target
     if position > head:
-        raise Refused(Reason.POSITION_LOST, f"the feed ends at position {head}: name a position up to that")
+        advice = "check the project. After a restore or a failover, use 0 or a position from before the lost changes"
+        raise Refused(Reason.POSITION_LOST, f"the feed ends at position {head}: {advice}")
     await connection.execute(MOVE + NAMED, feed._asdict() | {"subscription": name, "position": position})
     return position
 

@@ -342,7 +342,8 @@ async def _require_earlier_parts(storage: Storage, tenants: list[str]) -> None:
     if tenants:
         raise StorageError(
             f"{storage.location} has none of the earlier parts. Check --to, mount the archive's disk, or copy the "
-            f"parts here. To use this location without them, create the folder {storage.location}/{tenants[0]}/."
+            f"parts here. To use this location without them, create the folder {storage.location}/{tenants[0]}/. "
+            "`postseal verify --archive` then fails until all parts are in one location."
         )
 
 

@@ -263,7 +263,10 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
         # A read-only login, such as a member of pg_read_all_data, cannot switch to the owner's role.
         is_member = connection.execute(IS_MEMBER, [owner]).fetchone()
         if not is_member and connection.execute(HAS_HIDDEN_ROWS).fetchone():
-            raise ArchiveError("The login cannot read every row. A backup login needs pg_read_all_data and BYPASSRLS.")
+            raise ArchiveError(
+                f"The login {connection.info.user} cannot read every row. Use the owner's login, or a separate backup "
+                "login with pg_read_all_data and BYPASSRLS. These privileges give access to the data of all tenants."
+            )
         for name, other in connection.execute(FOREIGN_TABLES, [owner]) if is_member else ():
             raise ArchiveError(FOREIGN_TABLE.format(role=owner, name=name, owner=other))
         while True:

@@ -135,7 +135,9 @@ class NewInvitation(Request):
     device: DeviceId
     projects: ProjectIds
     account: Annotated[Id | None, doc("The account of a new device. Default: the device's id.")] = None
-    adds_key: Annotated[bool, doc("Add a key or projects to an existing device.", option="--add-key")] = False
+    adds_key: Annotated[bool, doc("Enrol an existing device again. Name all of its projects.", option="--add-key")] = (
+        False
+    )
 
 
 class DeviceInvitation(SecretResult):
@@ -251,6 +253,11 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
             " If the invitation changes the device's projects, the old keys and credentials expire"
             f" {operator.settings.rotation_overlap_hours:g} hours after the enrolment"
         )
+        if left := sorted(await current_projects_of(operator.connection, operator.tenant, device) - {*projects}):
+            names = ", ".join(left[:3]) + (f" and {len(left[3:])} more" if left[3:] else "")
+            operator.warnings.add(
+                f"with this invitation, the device leaves {names}. To prevent that, name all of its projects"
+            )
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 
 
