@@ -198,6 +198,7 @@ class _Backlog(Struct):
     stream: int
     highest: int
     is_push: bool
+    is_empty: bool
     page: int
 
 
@@ -205,6 +206,7 @@ class _Backlog(Struct):
 # come last, so that a repeated call reaches the remaining destinations before a destination that failed again.
 FIND: LiteralString = """
 SELECT d.tenant, d.project, d.destination, d.stream, d.highest, d.mode = 'push' AS is_push,
+       d.highest = h.settled AS is_empty,
        (sum(d.highest - h.settled) OVER (ORDER BY {order}))::bigint / %(scanned)s AS page
 FROM destinations d
 JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
@@ -269,9 +271,6 @@ async def _change_all(
             await operator.audit_each(action, events)
         return step, remaining
 
-    async def resume_workers(operator: Operator, streams: list[int]) -> None:
-        await resume(operator.connection, operator.tenant, streams, keeps_stored_pause=True)
-
     pages: dict[tuple[str, str, int], dict[int, _Backlog]] = {}
     for each in await operator.transact(find):
         pages.setdefault((each.tenant, each.project, each.page), {})[each.stream] = each
@@ -288,9 +287,18 @@ async def _change_all(
                     step, remaining = await transact(run_batch, page, remaining)
                     steps.append(step)
             # A worker keeps some pauses only in memory, so no stored value shows which push destinations need this.
-            if resumes_workers and (pushed := [each.stream for each in page.values() if each.is_push]):
-                await transact(resume_workers, pushed)
+            if resumes_workers and (pushed := [each for each in page.values() if each.is_push]):
+                await transact(_end_remaining_pauses, pushed)
     return steps
+
+
+async def _end_remaining_pauses(operator: Operator, pushed: list[_Backlog]) -> None:
+    """End the pauses that workers keep in memory, and the stored pauses of destinations without deliveries."""
+    await resume(operator.connection, operator.tenant, [each.stream for each in pushed], keeps_stored_pause=True)
+    if empty := [each for each in pushed if each.is_empty]:  # The first call has locked their rows.
+        await resume(operator.connection, operator.tenant, [each.stream for each in empty])
+        events = [(each.project, {"destination": each.destination, "code": None, "deliveries": 0}) for each in empty]
+        await operator.audit_each("delivery.send-now", events)
 
 
 # Conditions on a delivery `q` of the destination `a`.
@@ -384,7 +392,7 @@ def _format_due(result: Document) -> str:
 )
 async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow:
     """Retry all matching deliveries now, except to disabled destinations."""
-    condition = f"{_HAS_QUEUED} AND d.disabled_at IS NULL"
+    condition = f"({_HAS_QUEUED} OR h.paused_until > now()) AND d.disabled_at IS NULL"
     change = partial(change_next, send_now)
     steps = await _change_all(
         operator, request, "delivery.send-now", change, condition, resumes_workers=request.code is None

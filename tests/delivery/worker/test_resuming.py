@@ -13,7 +13,7 @@ from postseal.database.pool import Database, Part
 from postseal.delivery import pending, queue
 from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.destinations import DestinationChange, DestinationName, change_destination, enable_destination
-from postseal.delivery.pending import PendingDeliveries, send_all_now
+from postseal.delivery.pending import PendingDeliveries, cancel_all, send_all_now
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.schedule import Due
 from postseal.delivery.worker import Counts, Worker
@@ -257,6 +257,17 @@ async def test_send_now_ends_the_pause_of_deliveries_that_are_already_due(
     sql(access, "UPDATE queue SET due_at = now()")
     clock.now_s += 0.5
     assert await one.run_once() is None  # The next pause holds.
+
+
+async def test_send_now_ends_the_pause_of_an_empty_queue(access: Access, database: Database, operator: Operator):
+    """After a flood was cancelled, the next delivery still waited for an hour."""
+    make_destination(access, queued=1)
+    await run_batch(batch_worker(database, answering(AttemptResult(Code.RATE_LIMITED, 3600))))
+    await cancel_all(operator, PendingDeliveries())
+    for code, is_paused in ((Code.RATE_LIMITED, True), (None, False), (None, False)):
+        await send_all_now(operator, PendingDeliveries(code=code))
+        assert sql(access, "SELECT paused_until IS NOT NULL FROM destination_health") == [(is_paused,)]
+    assert sql(access, "SELECT count(*) FROM audit_events WHERE action = 'delivery.send-now'") == [(1,)]
 
 
 async def test_send_now_does_not_shorten_the_retries(access: Access, operator: Operator):
