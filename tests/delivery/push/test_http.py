@@ -125,6 +125,8 @@ async def test_redirects_are_not_followed(status: int):
         ("120", 120),
         ("0", 0),
         ("1.5", 1.5),
+        ("20s", 20),
+        ("2026-01-01T01:01:30.000+01:00", 90),
         ("10, 10", 10),
         ("30\r\nRetry-After: 10", 30),
         (f"10, {date(90)}, soon, {date(20)}", 90),

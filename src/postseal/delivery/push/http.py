@@ -12,6 +12,7 @@ import time
 from calendar import timegm
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from email.utils import parsedate_to_datetime
 from functools import lru_cache, partial
 from http import HTTPStatus
@@ -345,7 +346,7 @@ def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: f
     """Read the longest Retry-After (seconds, Unix time or date), or else the time until an exhausted limit resets."""
     waits_s: list[float] = []
     for value in headers.get("retry-after", "").split(",")[:16]:  # A date still parses without its weekday.
-        if number := _SECONDS.fullmatch(value.strip()):
+        if number := _SECONDS.fullmatch(value.strip().removesuffix("s")):
             waits_s.append(_seconds_until(float(number[0]), receiver_now_s))
         elif (until_s := _parse_date(value)) is not None:
             waits_s.append(until_s - receiver_now_s)
@@ -371,10 +372,10 @@ def _seconds_until(number: float, now_s: float) -> float:
 
 
 def _parse_date(date: str) -> float | None:
-    try:
-        return timegm(parsedate_to_datetime(date).utctimetuple())  # A date without a zone is in UTC.
-    except (ValueError, TypeError, OverflowError):
-        return None
+    for parse in (parsedate_to_datetime, datetime.fromisoformat):
+        with suppress(ValueError, TypeError, OverflowError):
+            return timegm(parse(date.strip()).utctimetuple())  # A date without a zone is in UTC.
+    return None
 
 
 def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool) -> AttemptResult:
