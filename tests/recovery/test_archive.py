@@ -29,6 +29,7 @@ from werkzeug.serving import make_server
 
 from fleet import Device, as_owner, enrol, payload_of, signed, stored
 from postseal.database.access import Access
+from postseal.database.migrate import ADVISORY_LOCK, IS_MIGRATING
 from postseal.errors import Receipt, StorageError
 from postseal.recovery import archive, backup, cells
 from postseal.recovery.cells import number_cell, open_cell
@@ -258,6 +259,22 @@ async def test_an_applications_advisory_lock_does_not_block_a_tenants_maintenanc
             with pytest.raises(cells.TenantLocked, match="Another command"):
                 async with open_cell(access, "acme"):
                     pass
+
+
+async def test_a_command_keeps_its_locks_after_its_login_is_dropped(
+    access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A secrets manager drops a temporary login, but does not end its sessions."""
+    monkeypatch.setattr(cells, "TENANT_WAIT_S", 0.0)
+    with psycopg.connect(access.owner, autocommit=True) as owner:
+        owner.execute("CREATE ROLE leased LOGIN SUPERUSER PASSWORD 'x'")
+        with psycopg.connect(access.owner, user="leased", password="x", autocommit=True) as command:
+            command.execute("SELECT pg_advisory_lock(hashtext('acme'), 1), pg_advisory_lock(%s)", [ADVISORY_LOCK])
+            owner.execute("DROP ROLE leased")
+            with pytest.raises(cells.TenantLocked):
+                async with open_cell(access, "acme"):
+                    pass
+            assert owner.execute(IS_MIGRATING, [ADVISORY_LOCK]).fetchone() == (True,)
 
 
 async def test_sessions_that_open_a_tenant_at_once_take_turns(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,8 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
-from uuid import uuid4
+from unittest.mock import AsyncMock
+from uuid import UUID, uuid4
 
 import psycopg
 import pytest
@@ -198,6 +199,33 @@ async def test_the_command_continues_after_it_is_killed(
         assert json.loads((await run("never")).stdout) == {"tenant": "acme", "cell": 1}
     assert cells.active() == [cells.target]
     assert rows_of(cells.target) == before
+
+
+@pytest.mark.parametrize("changed", ["source", "target"])
+async def test_a_move_that_was_aborted_meanwhile_does_not_switch(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch, changed: str
+) -> None:
+    """Regression: the abort deleted the target's copy, and the move then deleted the source's rows."""
+    before, copy = rows_of(cells.source), move.Move._copy
+
+    async def copy_and_abort(running: move.Move, move_id: UUID) -> None:
+        await copy(running, move_id)
+        execute(getattr(cells, changed), "UPDATE fences SET move = gen_random_uuid()")
+
+    monkeypatch.setattr(move.Move, "_copy", copy_and_abort)
+    with pytest.raises(AdminError, match="Another command has changed"):
+        await cells.move()
+    assert rows_of(cells.source)["payloads"] == before["payloads"]
+
+
+async def test_an_abort_does_not_undo_a_switch_that_overtakes_it(cells: Cells, monkeypatch: pytest.MonkeyPatch) -> None:
+    await cells.stop_at("verified")
+    async with open_cell(cells.source, "acme") as source:
+        monkeypatch.setattr(move, "read_fence", AsyncMock(return_value=await move.read_fence(source)))
+        execute(cells.source, "UPDATE fences SET state = 'moved'")
+        with pytest.raises(AdminError, match="Another command has changed"):
+            await move.resume(source, "os:ada")
+    assert cells.active() == []
 
 
 async def test_the_copy_of_an_aborted_move_never_becomes_active(cells: Cells) -> None:

@@ -129,11 +129,13 @@ async def _send_heartbeats(connection: Connection) -> None:
 
 # Any login could take a fixed advisory lock and so block the command. Instead each session locks (tenant, a random
 # number), then looks for other members of the owner role with a lock on that tenant. The later session sees the other.
+# A session outlives its dropped login, and then has no `usename`. Such a session counts too.
 ANNOUNCE: LiteralString = "SELECT pg_try_advisory_lock(hashtext(%(tenant)s), %(own)s::integer)"
 FIND_OTHER_SESSIONS: LiteralString = """
 SELECT FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext(%(tenant)s)::oid
-  AND a.datname = current_database() AND pid <> pg_backend_pid() AND pg_has_role(a.usesysid, %(owner)s, 'MEMBER')
+  AND a.datname = current_database() AND pid <> pg_backend_pid()
+  AND (a.usename IS NULL OR pg_has_role(a.usesysid, %(owner)s, 'MEMBER'))
 """
 
 

@@ -46,6 +46,7 @@ DRAIN_S = 30.0
 DRAIN_POLL_S = 0.02
 COPY_CHUNK_BYTES = 1024 * 1024
 BATCH_ROWS = 1_000
+FENCE_CHANGED = "Another command has changed the tenant's state. Run `postseal tenant list` in each cell."
 IF_LOST = (
     "If no cell has the tenant, restore its newest backup into a new database. "
     "Repeat later legal holds, revocations and cancellations there, and then start the move."
@@ -132,6 +133,8 @@ class Move:
         is_arriving = await read_fence(target) == ("arriving", move, source.number)
         # A repeated command writes in both cells again, because the earlier commits may not have reached a standby.
         async with source.transaction():
+            if not (has_switched or (is_arriving and await source.query(LOCK_FENCE, state="leaving", move=move))):
+                raise conflict(FENCE_CHANGED)
             await _set_fence(source, self.account, Fence("moved", move, target.number))
         self.on_step("switched")
         await wait_for_standbys(source, self.on_warning)
@@ -459,6 +462,11 @@ LAST_CHANGE: LiteralString = """
 SELECT to_char(at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS "UTC"') FROM audit_events
 WHERE tenant = %(tenant)s ORDER BY id DESC LIMIT 1
 """
+# A switch and an abort must not both succeed. The tenant's lock is not enough, because other commands overlook a
+# session whose login has lost the owner role.
+LOCK_FENCE: LiteralString = """
+SELECT 1 FROM fences WHERE tenant = %(tenant)s AND state = %(state)s AND move IS NOT DISTINCT FROM %(move)s FOR UPDATE
+"""
 HOLDS: LiteralString = "SELECT hold FROM holds WHERE tenant = %(tenant)s"
 PRIVATE_KEYS: LiteralString = """
 SELECT keyid FROM signing_keys
@@ -521,6 +529,8 @@ async def resume(source: Cell, account: str) -> None:
             "After the switch, the target must be running. If the target is lost, name a new cell with its number."
         )
     async with source.transaction():
+        if not await source.query(LOCK_FENCE, state=fence.state, move=fence.move):
+            raise conflict(FENCE_CHANGED)
         await source.query(DELETE_FENCE)
         await _audit(source, account, fence._replace(state="aborted"))
 
