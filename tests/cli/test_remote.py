@@ -386,6 +386,14 @@ def test_an_invitation_that_adds_a_key_warns_every_caller(local: Cli, remote: Cl
         assert "the device leaves" not in ran.err
 
 
+def test_revoking_all_includes_a_credential_with_a_forged_time(local: Cli, tenant: str, shared_access: Access) -> None:
+    with as_owner(shared_access) as owner:
+        owner.execute("UPDATE credentials SET created_at = 'infinity' WHERE tenant = %s", [tenant])
+        assert local("credential", "revoke", tenant, "--all", "--yes").code == 0
+        query = "SELECT DISTINCT revoked_at IS NOT NULL FROM credentials WHERE tenant = %s"
+        assert owner.execute(query, [tenant]).fetchall() == [(True,)]
+
+
 def test_an_invitation_names_the_projects_that_the_device_will_leave(local: Cli, tenant: str) -> None:
     assert local("project", "create", tenant, "zeus").code == 0
     assert "the device leaves apollo. " in local("device", "invite", tenant, "d1", "--project", "zeus", "--add-key").err

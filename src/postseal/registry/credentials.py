@@ -334,8 +334,11 @@ SELECT credential_id, device, chain, generation, revoked_at IS NULL AND clock_ti
        AND (%(project)s::text IS NULL OR %(project)s = ANY (projects)) AS matches
 FROM credentials
 WHERE tenant = %(tenant)s AND (%(device)s::text IS NULL OR device = %(device)s)
-  AND (created_at, credential_id)
-      < (coalesce((SELECT created_at FROM credentials WHERE credential_id = %(last)s), 'infinity'), %(last)s::uuid)
+  AND (created_at, credential_id) <= (
+      coalesce((SELECT created_at FROM credentials WHERE credential_id = %(last)s), 'infinity'),
+      coalesce(%(last)s::uuid, 'ffffffff-ffff-ffff-ffff-ffffffffffff')
+  )
+  AND credential_id IS DISTINCT FROM %(last)s::uuid
 ORDER BY created_at DESC, credential_id DESC LIMIT %(limit)s
 """
 FIND_SHARED: LiteralString = """
