@@ -117,9 +117,9 @@ def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, access
 
 def test_migrate_says_when_it_adopts_an_existing_deployment_key(outbound: Cli, tmp_path: Path) -> None:
     """After a leak, the output suggested that the key had changed."""
-    assert "No key was generated" in outbound("migrate", "--new-deployment-key").text
+    assert "no key was generated" in outbound("migrate", "--new-deployment-key", "--json").err
     (tmp_path / "deployment.key").unlink()
-    assert "No key was generated" not in outbound("migrate", "--new-deployment-key").text
+    assert outbound("migrate", "--new-deployment-key").err == ""
 
 
 def test_a_url_that_the_proxy_cannot_serve_is_refused_at_once(outbound: Cli, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -245,6 +245,7 @@ def test_migrate_needs_no_login_of_the_service(empty: Access):
     for options in ([], ["--new-deployment-key"]):
         ran = run_migrate(empty, *options)
         assert (ran.returncode, ran.stderr) == (0, "")
+        empty.passfile.with_name("deployment.key").unlink()
 
 
 def test_an_owner_without_the_admin_option_migrates_and_gets_the_remedy(empty: Access, monkeypatch: pytest.MonkeyPatch):

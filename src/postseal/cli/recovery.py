@@ -403,8 +403,8 @@ def migrate(
         )
         advice.append("Open connections keep their access. After a leak, follow docs/runbooks/compromised-key.md.")
     if is_key_adopted:
-        advice.append(
-            f"No key was generated, because {key_file} exists. If that key leaked, move the file away and repeat this."
+        say(
+            f"warning: no key was generated, because {key_file} exists. If that key leaked, move it away and try again."
         )
     if new_deployment_key:
         advice.append(
