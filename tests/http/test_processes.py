@@ -110,6 +110,14 @@ async def test_child_that_hangs_while_starting_is_replaced(tmp_path: Path, monke
 
 
 @pytest.mark.anyio
+async def test_a_stopping_supervisor_frees_both_ports():
+    """After a quick restart, the new service ran without its console."""
+    with bind("127.0.0.1", 0) as listener, bind("127.0.0.1", 0) as console:
+        Supervisor(Settings(), listener, 1, console)._stop()
+        assert (listener.fileno(), console.fileno()) == (-1, -1)
+
+
+@pytest.mark.anyio
 async def test_child_imports_nothing_from_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """A user who can write there could run code as the service, and read its settings."""
     (tmp_path / "uvloop.py").write_text("open('imported', 'w')\nraise SystemExit\n")

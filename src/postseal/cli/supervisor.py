@@ -260,6 +260,8 @@ class Supervisor:
             asyncio.get_running_loop().call_later(shutdown_timeout_s(self._settings) + KILL_DELAY_S, self._on_timeout)
         self._stopping.set()
         self._listener.close()
+        if self._console:
+            self._console.close()
         for child in self._children.values():
             if child.stdin is not None:
                 child.stdin.close()
