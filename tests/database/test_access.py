@@ -235,9 +235,10 @@ def test_the_refusals_of_pgbouncer_get_advice(shared_access: Access, refusal: st
         ('could not read root certificate file "a": no certificate or crl found', "Set `sslrootcert`"),
         ("server does not support SSL, but SSL was required", "Turn on TLS"),
         ("FATAL:  bouncer config error", "PgBouncer's log, and check its `auth_query` and `auth_user`"),
+        ('FATAL:  permission denied for database "a"', "Grant CONNECT"),
     ],
 )
-def test_errors_of_tls_and_pgbouncer_get_advice(failure: str, advice: str):
+def test_connection_errors_get_advice(failure: str, advice: str):
     assert advice in explain_connect_error("host=b", psycopg.OperationalError(failure))
 
 

@@ -85,6 +85,7 @@ CONNECT_ADVICE: Final = {
     SERVER_FULL: "Close other sessions, or raise the connection limit",
     "statement pooling mode": "Set PgBouncer's pool_mode to transaction",
     "bouncer config error": "See PgBouncer's log, and check its `auth_query` and `auth_user`",
+    "permission denied for database": "Grant CONNECT on the database to the owner and to each role in the roles file",
     "is a standby": "Check that `database_url` includes the primary",
     "certificate verify failed": (
         "Check this machine's clock, that the server's certificate has not expired, and that `sslrootcert` has its CA"
