@@ -80,24 +80,6 @@ def test_a_damaged_database_is_repaired(
     assert device.status().conditions == []
 
 
-@pytest.mark.parametrize(
-    ("cursors", "is_in_doubt", "may_have_lost"),
-    [((40, 40), False, False), ((40, 40), True, True), ((8, 40), False, True), ((41, 41), False, True)],
-    ids=["synced", "outdated", "gap", "implausible"],
-)
-def test_a_repair_does_not_count_acknowledged_events_as_lost(
-    home: Path, cursors: tuple[int, int], *, is_in_doubt: bool, may_have_lost: bool
-):
-    """Regression: the snapshot's older cursor raised the alert `events_lost`, although the service had every event."""
-    with Device(home) as device:
-        device.send_all([Event("heartbeat", beat(n)) for n in range(40)])
-        device.outbox.update_cursors("apollo", *cursors, unblock=False)
-    scribble(file := home / "device.db", events_page(file))
-    with patch.object(repair, "_is_behind", return_value=is_in_doubt):
-        rebuild(file)
-    assert (repair.list_losses(file) != []) == may_have_lost
-
-
 @pytest.mark.parametrize("snapshot", ["current", "stale", "missing"])
 def test_a_repair_counts_the_rejected_events_that_it_loses(home: Path, opened: Opened, snapshot: str):
     """Regression: fillers had taken their sequences, so the repair reported that nothing was lost."""

@@ -309,7 +309,7 @@ def rebuild(
             snapshot = _drop_older_identity(database, snapshot)
             is_in_doubt = log.has_gap or _is_behind(database, snapshot)  # Whether the WAL lacks committed changes.
             copier.copy_other_versions(snapshot, is_in_doubt=is_in_doubt)
-            _apply_snapshot(database, snapshot, is_in_doubt=is_in_doubt)
+            _apply_snapshot(database, snapshot)
             report = _reconcile(database, has_snapshot=bool(snapshot), is_in_doubt=is_in_doubt)
             database.execute("COMMIT")
             database.execute("PRAGMA main.journal_mode = WAL")
@@ -590,16 +590,13 @@ def _replace_outdated(database: sqlite3.Connection, event: Row) -> None:
         _insert(database, "events", event | {"id": None}, "IGNORE")  # Two events can have the same id.
 
 
-def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot, *, is_in_doubt: bool) -> None:
+def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> None:
     """Replace the copied identity and streams with the snapshot's. Higher counters stay if they are plausible."""
     streams = {row["project"]: row for row in select_all(database, "streams")}
     for table, rows in snapshot.items():
         for row in rows:
             if table == "streams" and (stored := streams.get(row["project"])) and is_next_plausible(database, row):
                 row.update({name: max(row[name], stored[name]) for name in ("next", "rejected")})
-                # A sync does not save its cursors in the snapshot. Damage is unlikely to raise both to the same value.
-                if not is_in_doubt and row["highest"] < stored["contiguous"] == stored["highest"] < row["next"]:
-                    row["contiguous"] = row["highest"] = stored["highest"]
             _insert(database, table, row, "REPLACE")
     if snapshot:  # An unknown name is damaged. `_reconcile` adds the project again if it has events.
         unknown = streams.keys() - {row["project"] for row in snapshot["streams"]}
