@@ -228,6 +228,16 @@ async def test_an_abort_does_not_undo_a_switch_that_overtakes_it(cells: Cells, m
     assert cells.active() == []
 
 
+async def test_an_abort_keeps_a_copy_that_became_active_meanwhile(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cells.stop_at("verified")
+    monkeypatch.setattr(move, "resume", AsyncMock(side_effect=lambda *_: execute(cells.target, "DELETE FROM fences")))
+    with pytest.raises(AdminError, match="Another command has changed"):
+        await cells.move(abort=True)
+    assert rows_of(cells.target)["payloads"] == rows_of(cells.source)["payloads"]
+
+
 async def test_the_copy_of_an_aborted_move_never_becomes_active(cells: Cells) -> None:
     await cells.stop_at("verified")
     await cells.stop_at("resumed", abort=True)

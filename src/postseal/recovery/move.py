@@ -171,6 +171,8 @@ class Move:
             self.on_step("resumed")
         if copy and copy.state == "arriving" and await self._is_same_tenant():
             async with target.transaction():
+                if not await target.query(LOCK_FENCE, state="arriving", move=copy.move):
+                    raise conflict(FENCE_CHANGED)
                 await _delete_rows(target, keep=KEPT_TABLES)
                 await _set_fence(target, self.account, Fence("moved", uuid4(), source.number))
             self.on_step("discarded")
