@@ -20,7 +20,7 @@ from postseal.wire import ed25519
 from postseal.wire.identity import sign_proof
 
 Account = Annotated[str | None, Option(metavar="ACCOUNT", help="The account of a new device; by default its own id.")]
-AddKey = Annotated[bool, Option("--add-key", help="Enrol an existing device again. Name all of its projects.")]
+AddKey = Annotated[bool, Option("--add-key", help="Enrol a device again. Name all of its projects.")]
 
 app = Typer()
 

@@ -404,7 +404,7 @@ def migrate(
         advice.append("Open connections keep their access. After a leak, follow docs/runbooks/compromised-key.md.")
     if is_key_adopted:
         say(
-            f"warning: no key was generated, because {key_file} exists. If that key leaked, move it away and try again."
+            f"warning: no key was generated, because {key_file} exists. After a leak, move the file away and try again."
         )
     if new_deployment_key:
         advice.append(

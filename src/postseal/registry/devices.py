@@ -135,9 +135,7 @@ class NewInvitation(Request):
     device: DeviceId
     projects: ProjectIds
     account: Annotated[Id | None, doc("The account of a new device. Default: the device's id.")] = None
-    adds_key: Annotated[bool, doc("Enrol an existing device again. Name all of its projects.", option="--add-key")] = (
-        False
-    )
+    adds_key: Annotated[bool, doc("Enrol a device again. Name all of its projects.", option="--add-key")] = False
 
 
 class DeviceInvitation(SecretResult):
