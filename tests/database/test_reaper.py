@@ -76,8 +76,9 @@ def test_a_migration_gets_past_a_client_that_stopped_reading(monkeypatch: pytest
         client.pgconn.send_query(b"SELECT repeat('x', 5000000), (SELECT count(*) FROM postseal.payloads)")
         until(lambda: wait_event(server.access, client) == "active/ClientWrite")
 
-        def migrate(connection: psycopg.Connection, *_: object, **__: object) -> None:
+        def migrate(connection: psycopg.Connection, *_: object, **__: object) -> list[object]:
             connection.execute("BEGIN; SET LOCAL lock_timeout = '20s'; LOCK postseal.payloads; COMMIT")
+            return []
 
         monkeypatch.setattr(module, "migrate", migrate)
         with open_access(Settings(data_dir=str(server.home.root)), log=LOG):
