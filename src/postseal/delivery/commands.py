@@ -30,7 +30,7 @@ from postseal.wire.payload import MAX_VALUE_BYTES
 PATH: Final = "/v1/admin/projects/{project}/commands"
 IF_LOST: Final = (
     "Check that the sender used this project. "
-    "If a failover or a restore lost the request, repeat it with the same project and idempotency key."
+    "If the request was lost in a failover or a restore, send it again with the same project and idempotency key."
 )
 NO_BROADCAST: Final = f"the project has no such broadcast. {IF_LOST}"
 SEND_REASONS: Final = (
