@@ -27,7 +27,7 @@ from postseal.database.access import Access
 from postseal.errors import Outcome, Reason
 from postseal.http import app, responses
 from postseal.metrics import FOLDER_VARIABLE, Metrics, mark_dead, share_as
-from postseal.recovery.move import SET_FENCE
+from postseal.recovery.fences import SET_FENCE
 from postseal.registry import authentication
 from postseal.service import backlog
 from postseal.service.compose import running_service

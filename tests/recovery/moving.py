@@ -12,7 +12,7 @@ from inspection import contents
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.recovery import move
+from postseal.recovery import fences, move
 from postseal.recovery.cells import open_cell
 from postseal.settings import Settings
 
@@ -86,4 +86,4 @@ async def run_command(access: Access, verb: str, *options: str) -> subprocess.Co
 async def delete(access: Access, *, is_forced: bool = False) -> None:
     """Delete acme."""
     async with open_cell(access, "acme") as cell:
-        await move.delete_tenant(cell, "os:ada", "contract ended", is_forced=is_forced)
+        await fences.delete_tenant(cell, "os:ada", "contract ended", is_forced=is_forced)

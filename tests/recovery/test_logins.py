@@ -20,10 +20,10 @@ from postseal.database.access import Access
 from postseal.database.embedded import find_binaries
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError
-from postseal.recovery import move
+from postseal.recovery import fences
 from postseal.recovery.backup import back_up, restore
 from postseal.recovery.cells import Cell, number_cell, open_cell
-from postseal.recovery.move import delete_tenant
+from postseal.recovery.fences import delete_tenant
 from postseal.registry.tenants import LoginName, NewLogin, allow_login, disallow_login
 from postseal.settings import Settings
 
@@ -175,7 +175,7 @@ async def test_a_move_waits_for_the_intent_of_a_disallowed_login(
     application.allow(tenant="umbra")
     renamed = replace(application, login=f"{application.login}-2")
     with application.connect() as connection, monkeypatch.context() as patched:
-        patched.setattr(move, "DRAIN_S", 0)
+        patched.setattr(fences, "DRAIN_S", 0)
         connection.execute(*new_intent().psycopg())
         await disallow(access, application.login)
         if fate == "is renamed":
@@ -200,7 +200,7 @@ async def test_a_move_and_a_deletion_wait_for_the_intent_of_a_role_that_now_serv
     access: Access, application: Application, target: Access, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: the role lost its permission without `login disallow`, so its transaction did not count."""
-    monkeypatch.setattr(move, "DRAIN_S", 0)
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
     target.migrate()
     await number_cell(target, 1)
     new_tenant(access, "umbra")
@@ -234,12 +234,12 @@ async def test_the_wait_for_a_transaction_continues_after_its_role_is_dropped(
         create_namesake(application, access)
         return rows
 
-    monkeypatch.setattr(move, "DRAIN_S", 0)
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
     monkeypatch.setattr(Cell, "query", query_then_drop)
     with application.connect() as connection:
         connection.execute(*new_intent().psycopg())
         async with open_cell(access, "acme") as cell:
-            assert f"session {connection.info.backend_pid} " in str(await move._drain(cell))
+            assert f"session {connection.info.backend_pid} " in str(await fences.drain(cell))
 
 
 @pytest.mark.anyio

@@ -37,7 +37,7 @@ from postseal.errors import AdminError, Reason, Receipt, Refusal, Refused, Unava
 from postseal.feed.events import FeedReader
 from postseal.fleet import alerts
 from postseal.ingest import commit, receive
-from postseal.recovery import move
+from postseal.recovery import fences, move
 from postseal.recovery.backup import back_up, restore
 from postseal.recovery.cells import number_cell, open_cell, wait_for_standbys
 from postseal.recovery.verify import verify
@@ -92,7 +92,7 @@ async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(move, "COPY_CHUNK_BYTES", 1000)
-    monkeypatch.setattr(move, "BATCH_ROWS", 2)
+    monkeypatch.setattr(fences, "BATCH_ROWS", 2)
     monkeypatch.setattr("postseal.recovery.cells.HEARTBEAT_S", 0.001)
     neighbour = rows_of(cells.source, "umbra")
     execute(cells.target, "INSERT INTO timelines VALUES (7, 'restored')")
@@ -221,10 +221,10 @@ async def test_a_move_that_was_aborted_meanwhile_does_not_switch(
 async def test_an_abort_does_not_undo_a_switch_that_overtakes_it(cells: Cells, monkeypatch: pytest.MonkeyPatch) -> None:
     await cells.stop_at("verified")
     async with open_cell(cells.source, "acme") as source:
-        monkeypatch.setattr(move, "read_fence", AsyncMock(return_value=await move.read_fence(source)))
+        monkeypatch.setattr(fences, "read_fence", AsyncMock(return_value=await fences.read_fence(source)))
         execute(cells.source, "UPDATE fences SET state = 'moved'")
         with pytest.raises(AdminError, match="Another command has changed"):
-            await move.resume(source, "os:ada")
+            await fences.resume(source, "os:ada")
     assert cells.active() == []
 
 
@@ -350,8 +350,8 @@ async def test_the_rows_in_the_source_can_be_discarded_after_the_tenant_has_left
     execute(cells.source, "INSERT INTO holds (tenant, hold, reason, account) VALUES ('acme', 'h', 'r', 'a')")
     await cells.stop_at("activated")
     async with open_cell(cells.target, "acme") as target, target.transaction():
-        await move._set_fence(target, "os:ada", move.Fence("moved", uuid4(), 2))
-        await move._delete_rows(target, keep=move.KEPT_TABLES)
+        await fences.set_fence(target, "os:ada", fences.Fence("moved", uuid4(), 2))
+        await fences.delete_rows(target, keep=move.KEPT_TABLES)
     with pytest.raises(AdminError, match=r"moved it to cell 2.*--discard-source"):
         await cells.move()
     done = await run_command(cells.source, "move", "--discard-source", "--json", *target_options(cells, tmp_path))
@@ -366,7 +366,7 @@ async def test_the_rows_in_the_source_can_be_discarded_after_the_tenant_has_left
 async def test_the_copy_that_a_forced_abort_left_can_be_discarded(cells: Cells, later: str) -> None:
     await cells.stop_at("verified")
     async with open_cell(cells.source, "acme") as source:
-        await move.resume(source, "os:ada")
+        await fences.resume(source, "os:ada")
     if later == "deleted":
         execute(cells.source, "DELETE FROM holds")
         await delete(cells.source)
@@ -593,7 +593,7 @@ async def test_a_move_waits_only_for_prepared_transactions_that_may_have_its_row
         with psycopg.connect(server.access.owner, autocommit=True) as app:
             app.execute(f"BEGIN; {statement}; SET LOCAL ROLE {login}; PREPARE TRANSACTION '{uuid4()}'".encode())
 
-    monkeypatch.setattr(move, "DRAIN_S", 0)
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
     write = "DELETE FROM postseal.intents"
     with own_server() as server:
         with psycopg.connect(server.access.owner, autocommit=True) as owner:
@@ -607,12 +607,12 @@ async def test_a_move_waits_only_for_prepared_transactions_that_may_have_its_row
         async with open_cell(server.access, "acme") as source:
             prepare("umbra", "SELECT FROM postseal.intents")
             prepare("acme", "CREATE TABLE public.orders ()")
-            assert await move._drain(source) is None
+            assert await fences.drain(source) is None
             prepare("acme", write)
-            assert re.search(r"prepared transaction .* of acme", str(await move._drain(source)))
+            assert re.search(r"prepared transaction .* of acme", str(await fences.drain(source)))
             # The login now serves only the other tenant, but its transaction may still have an intent of this one.
             execute(server.access, "UPDATE enqueue_logins SET tenant = 'umbra'")
-            assert re.search(r"prepared transaction .* of acme", str(await move._drain(source)))
+            assert re.search(r"prepared transaction .* of acme", str(await fences.drain(source)))
 
 
 async def test_the_source_gives_up_auditing_the_refusals_of_a_moved_tenant(
@@ -738,7 +738,7 @@ async def test_a_transaction_in_flight_stops_a_move_and_leaves_an_active_tenant_
     if opened == "after a crash":
         await cells.stop_at("paused")
     with psycopg.connect(cells.source.of(Part.ADMIN)) as service, monkeypatch.context() as patched:
-        patched.setattr(move, "DRAIN_S", 0)
+        patched.setattr(fences, "DRAIN_S", 0)
         if opened == "first":
             write()
         with pytest.raises(AdminError, match="postseal_admin is still open"):

@@ -20,7 +20,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.sweep import composed_sweep
 from postseal.errors import AdminError, Receipt, Unavailable
-from postseal.recovery import move
+from postseal.recovery import fences
 from postseal.recovery.cells import Cell, open_cell
 from postseal.recovery.verify import verify
 from postseal.registry import counters
@@ -58,12 +58,12 @@ async def test_a_deleted_tenant_leaves_only_its_name_and_cannot_move(cells: Cell
             await cells.move(abort=abort)
     async with open_cell(copy, "acme") as cell:
         with pytest.raises(AdminError, match="was deleted"):
-            await move.resume(cell, "os:ada")
+            await fences.resume(cell, "os:ada")
     assert rows_of(copy).keys() == {"tenants"}
 
 
 async def test_an_interrupted_deletion_can_be_aborted(copy: Access, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(move, "DRAIN_S", 0.0)
+    monkeypatch.setattr(fences, "DRAIN_S", 0.0)
     execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
     before = rows_of(copy)
     with psycopg.connect(copy.of(Part.ADMIN)) as operator:
@@ -71,7 +71,7 @@ async def test_an_interrupted_deletion_can_be_aborted(copy: Access, monkeypatch:
         with pytest.raises(AdminError, match="still open"):
             await delete(copy)
     async with open_cell(copy, "acme") as cell:
-        await move.resume(cell, "os:ada")
+        await fences.resume(cell, "os:ada")
     assert audited_deletion(copy) == [("deleting", "contract ended"), ("aborted", None)]
     assert execute(copy, "SELECT FROM fences") == 0
     assert rows_of(copy) == before
@@ -125,13 +125,13 @@ async def test_a_deletion_locks_no_console_session_that_a_sign_in_would_clean_up
     async with Database(copy.of(Part.ADMIN), prepare=True) as admin:
         await create_link(local_operator(admin, "acme"), NewLink())
         execute(copy, "UPDATE console_sessions SET expires_at = now()")
-        delete_rows = move._delete_rows
+        delete_rows = fences.delete_rows
 
         async def sign_in_meanwhile(cell: Cell, keep: tuple[str, ...]) -> None:
             await delete_rows(cell, keep)
             await create_link(local_operator(admin, "umbra"), NewLink())
 
-        monkeypatch.setattr(move, "_delete_rows", sign_in_meanwhile)
+        monkeypatch.setattr(fences, "delete_rows", sign_in_meanwhile)
         await delete(copy)
     assert execute(copy, "SELECT FROM console_sessions") == 1
 
@@ -193,7 +193,7 @@ async def test_a_command_that_stops_before_a_commit_blocks_no_other_tenant(
 
 async def test_a_deletion_uses_short_statements_in_one_transaction(copy: Access, monkeypatch: pytest.MonkeyPatch):
     """Regression: a frozen command kept its locks until one DELETE had removed all of a table's rows."""
-    monkeypatch.setattr(move, "BATCH_ROWS", 2)
+    monkeypatch.setattr(fences, "BATCH_ROWS", 2)
     execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
     count_rows = "BEGIN INSERT INTO public.sizes SELECT count(*), txid_current() FROM gone; RETURN NULL; END"
     for statement in (

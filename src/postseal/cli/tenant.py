@@ -50,7 +50,8 @@ def move_tenant(
 ) -> None:
     """Pause a tenant and move it to another cell. Repeat the command if it is interrupted."""
     from postseal.recovery.cells import conflict, open_cell
-    from postseal.recovery.move import Move, read_fence, resume
+    from postseal.recovery.fences import read_fence, resume
+    from postseal.recovery.move import Move
 
     say_once = cache(say)
 
@@ -152,15 +153,15 @@ def delete_tenant(
     held_elsewhere: Annotated[bool, Option("--held-elsewhere", help=HELD_HELP)] = False,
 ) -> None:
     """Delete a tenant and all its data. This includes its audit events, and cannot be undone."""
-    from postseal.recovery import move
+    from postseal.recovery import fences
     from postseal.recovery.cells import open_cell
     from postseal.registry.signing_keys import folder_of
 
     async def run(access: Access) -> list[str]:
         async with open_cell(access, tenant) as cell:
-            if (fence := await move.read_fence(cell)) and not fence.is_deletion:
+            if (fence := await fences.read_fence(cell)) and not fence.is_deletion:
                 say(f"Cell {fence.peer} may have the tenant's data, because of a move. Nothing is deleted there.")
-            return await move.delete_tenant(
+            return await fences.delete_tenant(
                 cell, session.account, reason, is_forced=force, is_held_elsewhere=held_elsewhere
             )
 

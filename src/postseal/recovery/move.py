@@ -13,40 +13,50 @@ The switch decides the move. Before it, a repeated command copies again and an a
 move can only be finished. Standbys store each step before the other cell relies on it. A restore can still undo steps,
 and docs/growing.md lists the cases that result. If the two cells cannot prove that a step is safe, the operator must
 decide. Tables and sequences come from the catalogue, so a new table needs no change here.
-
-A deleted tenant keeps its row in `tenants` and a fence. Its name is never reused, so no cache, archive or key file of
-the old tenant can serve a new one.
 """
 
-import asyncio
-import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import LiteralString, NamedTuple
+from typing import LiteralString
 from uuid import UUID, uuid4
 
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from postseal.database.migrate import find_durability_problem
 from postseal.database.transaction import reporting_slow_commit
 from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment_key_file, read_fingerprint
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, last_rollback
 from postseal.delivery.push.secrets import load_deployment_key
-from postseal.errors import AdminError, Reason
-from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
+from postseal.errors import AdminError
 from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
-from postseal.registry.operation import record_event
-from postseal.registry.retention import is_on_hold
+from postseal.recovery.fences import (
+    DELETE_FENCE,
+    END_IT,
+    END_SESSIONS,
+    FENCE_CHANGED,
+    FIND_TENANT,
+    HAS_DATA,
+    HOLDS,
+    LOCK_FENCE,
+    STILL_PAUSED,
+    VALID_LOGINS,
+    Fence,
+    audit_fence,
+    change_rows,
+    delete_rows,
+    drain,
+    find_tenant,
+    list_tables,
+    read_batches,
+    read_fence,
+    resume,
+    set_fence,
+)
 from postseal.registry.signing_keys import PemFolder, SigningFailed, folder_of, path_of
 from postseal.registry.tenants import CAN_INSERT
 from postseal.settings import Settings
 
-DRAIN_S = 30.0
-DRAIN_POLL_S = 0.02
 COPY_CHUNK_BYTES = 1024 * 1024
-BATCH_ROWS = 1_000
-FENCE_CHANGED = "Another command has changed the tenant's state. Run `postseal tenant list` in each cell."
 IF_LOST = (
     "If no cell has the tenant, restore its newest backup into a new database. "
     "Repeat later legal holds, revocations and cancellations there, and then start the move."
@@ -55,29 +65,11 @@ REPEAT_CHANGES = (
     "Activation serves the copy at once, without the legal holds, revocations and cancellations that came later. "
     "So stop the target's service first, and follow the checklist in docs/recovery.md."
 )
-END_IT = (
-    "End a session with pg_terminate_backend. Let the transaction manager commit or roll back a prepared transaction. "
-    "Then try again."
-)
 STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. " + END_IT
-STILL_PAUSED = "The tenant is paused, but {} is still open. " + END_IT
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
 """These rows stay in the old cell, so that it tells the tenant's callers to retry instead of refusing them."""
 TIMELINE_TABLES = ("credentials", "destinations")
 """The tables with a column `timeline`. A restore or failover starts a new one, so older rows may have lost changes."""
-
-
-class Fence(NamedTuple):
-    """A row of `fences`. A deletion has no `move` and no `peer`."""
-
-    state: str
-    move: UUID | None
-    peer: int | None
-
-    @property
-    def is_deletion(self) -> bool:
-        """Whether the state is `deleting` or `deleted`."""
-        return self.move is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,20 +127,20 @@ class Move:
         async with source.transaction():
             if not (has_switched or (is_arriving and await source.query(LOCK_FENCE, state="leaving", move=move))):
                 raise conflict(FENCE_CHANGED)
-            await _set_fence(source, self.account, Fence("moved", move, target.number))
+            await set_fence(source, self.account, Fence("moved", move, target.number))
         self.on_step("switched")
         await wait_for_standbys(source, self.on_warning)
         async with target.transaction():
             if is_arriving:
                 await target.query(DELETE_FENCE)
-            await _audit(target, self.account, Fence("active", move, source.number))
+            await audit_fence(target, self.account, Fence("active", move, source.number))
         # This record later exposes a target that has lost its activation. A crash between the two commits omits it.
         async with source.transaction():
-            await _audit(source, self.account, Fence("handed_over", move, target.number))
+            await audit_fence(source, self.account, Fence("handed_over", move, target.number))
         self.on_step("activated")
         await wait_for_standbys(target, self.on_warning)
         async with source.transaction():
-            await _delete_rows(source, keep=KEPT_TABLES)
+            await delete_rows(source, keep=KEPT_TABLES)
         self.on_step("deleted")
         if (later := await read_fence(target)) and not (later.is_deletion or self.is_source_outdated):
             raise conflict(
@@ -173,8 +165,8 @@ class Move:
             async with target.transaction():
                 if not await target.query(LOCK_FENCE, state="arriving", move=copy.move):
                     raise conflict(FENCE_CHANGED)
-                await _delete_rows(target, keep=KEPT_TABLES)
-                await _set_fence(target, self.account, Fence("moved", uuid4(), source.number))
+                await delete_rows(target, keep=KEPT_TABLES)
+                await set_fence(target, self.account, Fence("moved", uuid4(), source.number))
             self.on_step("discarded")
         return True
 
@@ -182,12 +174,12 @@ class Move:
         """Fence the source and wait for older transactions. If one stays open, an active tenant remains active."""
         source = self.source
         # The first wait finds a frozen application while the tenant still works.
-        if is_active and (blocker := await _drain(source)):
+        if is_active and (blocker := await drain(source)):
             raise conflict(STILL_ACTIVE.format(blocker))
         async with source.transaction():
-            await _set_fence(source, self.account, Fence("leaving", move, self.target.number))
+            await set_fence(source, self.account, Fence("leaving", move, self.target.number))
         self.on_step("paused")
-        if blocker := await _drain(source):
+        if blocker := await drain(source):
             if not is_active:  # Only `abort` can undo an earlier command's pause, because the target may have a copy.
                 raise conflict(STILL_PAUSED.format(blocker))
             await resume(source, self.account)
@@ -287,7 +279,7 @@ class Move:
         if fence.state != "moved" and not await _has_recorded(self.target, fence, "active"):
             return
         async with source.transaction():
-            await _set_fence(source, self.account, Fence("leaving", uuid4(), self.target.number))
+            await set_fence(source, self.account, Fence("leaving", uuid4(), self.target.number))
             await _record_rollback(source)
 
     async def _find_forgotten_copy(self) -> Fence | None:
@@ -327,10 +319,10 @@ class Move:
         async with target.transaction():
             await _record_rollback(target)  # The source may have served the tenant since the copy.
         async with source.transaction():
-            await _set_fence(source, self.account, Fence("moved", copy.move, target.number))
+            await set_fence(source, self.account, Fence("moved", copy.move, target.number))
 
     async def _is_same_tenant(self) -> bool:
-        return await _find_tenant(self.source) == await self.target.query(FIND_TENANT)
+        return await find_tenant(self.source) == await self.target.query(FIND_TENANT)
 
     async def _check_keys(self) -> None:
         """Require that the target can sign the tenant's deliveries and decrypt its webhook secrets."""
@@ -363,14 +355,14 @@ class Move:
     async def _copy(self, move: UUID) -> None:
         """Replace the target's rows with one snapshot of the source, and commit only if both cells then agree."""
         source, target = self.source, self.target
-        tables = await _list_tables(source)
+        tables = await list_tables(source)
         old_timeline, new_timeline = await _read_timeline(source), await _read_timeline(target)
         went_back_at = await last_rollback(source.connection)
         async with target.transaction():
             # A custom credential verifier can leave audit events for a tenant that is not here yet, so delete first. If
             # a tenant of this name was created since the checks, its row in `tenants` makes the whole transaction fail.
-            await _delete_rows(target, keep=() if await read_fence(target) else ("tenants",))
-            await _set_fence(target, self.account, Fence("arriving", move, source.number))
+            await delete_rows(target, keep=() if await read_fence(target) else ("tenants",))
+            await set_fence(target, self.account, Fence("arriving", move, source.number))
             async with source.transaction("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"):
                 for table in tables:
                     await _copy_table(source, target, table)
@@ -382,7 +374,7 @@ class Move:
                 if digest != await _read_digest(target, table):
                     raise conflict(f"The table {table} differs from its copy. Repeat the move, or abort it.")
             for table in TIMELINE_TABLES:
-                await _change_rows(target, table, MAP_TIMELINE, old=old_timeline, new=new_timeline)
+                await change_rows(target, table, MAP_TIMELINE, old=old_timeline, new=new_timeline)
             await target.query(KEEP_ROLLBACK, at=went_back_at)
             await target.query(BACKDATE_OUTAGE)
             for table, column, sequence in await target.query(IDENTITY_COLUMNS, tables=tables):
@@ -390,65 +382,6 @@ class Move:
                 await target.query(advance, sequence=sequence)
 
 
-async def delete_tenant(
-    cell: Cell, account: str, reason: str, *, is_forced: bool = False, is_held_elsewhere: bool = False
-) -> list[str]:
-    """Pause a tenant and delete its rows in one cell. Returns its logins. After any error or crash, run it again.
-
-    Raises AdminError if the tenant has a legal hold, or is in an unfinished move and the deletion is not forced.
-    `is_held_elsewhere` overrides the holds of a copy in a move, because these cannot be released.
-    """
-    deleting, deleted = Fence("deleting", None, None), Fence("deleted", None, None)
-
-    async def refuse_legal_hold() -> None:
-        fence, advice = await read_fence(cell), "See `postseal hold list`."
-        is_in_move = fence and not fence.is_deletion
-        if not (is_in_move and is_held_elsewhere) and await is_on_hold(cell.connection, cell.tenant):
-            if fence == deleting:
-                await resume(cell, account)
-            if is_in_move:
-                advice = (
-                    "This may be the only copy, so finish or abort the move. Use --force --held-elsewhere only if "
-                    "the tenant is active in another cell that has the held data."
-                )
-            raise conflict(f"Tenant {cell.tenant} has a legal hold, so nothing was deleted. {advice}")
-
-    await _find_tenant(cell)
-    await _list_tables(cell)  # Refuse a table of another role before the pause.
-    await refuse_legal_hold()
-    if (fence := await read_fence(cell)) is None:
-        async with cell.transaction():
-            await _set_fence(cell, account, deleting, reason=reason)
-    elif not (is_forced or fence.is_deletion) and (fence.state != "moved" or await cell.query(HAS_DATA)):
-        raise conflict(
-            f"Tenant {cell.tenant} is in a move with cell {fence.peer}. Finish or abort that move first. "
-            "To delete the rows here although they may be the last copy, add --force."
-        )
-    if blocker := await _drain(cell):
-        raise conflict(STILL_PAUSED.format(blocker))
-    await refuse_legal_hold()  # A transaction that missed the fence may have placed one.
-    await cell.query(END_SESSIONS)  # Every sign-in deletes the expired sessions, and must not wait for our locks.
-    async with cell.transaction():
-        # The name of a void login may now belong to another role, which the operator must not drop.
-        logins = await cell.query(VALID_LOGINS)
-        holds = sorted(hold for (hold,) in await cell.query(HOLDS))
-        await _delete_rows(cell, keep=("tenants",))
-        await _set_fence(cell, account, deleted, reason=reason, **({"holds": holds} if holds else {}))
-    return sorted(login for login, tenant in logins if tenant == cell.tenant)
-
-
-# Every tenant has audit events, until the last step of a move deletes them.
-HAS_DATA: LiteralString = "SELECT 1 FROM audit_events WHERE tenant = %(tenant)s LIMIT 1"
-SET_FENCE: LiteralString = """
-INSERT INTO fences (tenant, state, move, peer) VALUES (%(tenant)s, %(state)s, %(move)s, %(peer)s)
-ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move, peer = excluded.peer,
-    since = CASE WHEN fences.state = excluded.state THEN fences.since ELSE excluded.since END
-"""
-DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
-# Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.
-END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
-FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
-VALID_LOGINS: LiteralString = "SELECT login, tenant FROM enqueue_logins WHERE login = pg_get_userbyid(role)"
 FIND_STEP: LiteralString = """
 SELECT 1 FROM platform_audit_events
 WHERE action = 'tenant.move' AND detail->>'move' = %(move)s AND detail->>'state' = %(state)s
@@ -464,12 +397,6 @@ LAST_CHANGE: LiteralString = """
 SELECT to_char(at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS "UTC"') FROM audit_events
 WHERE tenant = %(tenant)s ORDER BY id DESC LIMIT 1
 """
-# A switch and an abort must not both succeed. The tenant's lock is not enough, because other commands overlook a
-# session whose login has lost the owner role.
-LOCK_FENCE: LiteralString = """
-SELECT 1 FROM fences WHERE tenant = %(tenant)s AND state = %(state)s AND move IS NOT DISTINCT FROM %(move)s FOR UPDATE
-"""
-HOLDS: LiteralString = "SELECT hold FROM holds WHERE tenant = %(tenant)s"
 PRIVATE_KEYS: LiteralString = """
 SELECT keyid FROM signing_keys
 WHERE tenant = %(tenant)s AND (state = 'active' OR accept_until > now())
@@ -504,64 +431,16 @@ WHERE nextval(%(sequence)s::regclass) < used
 """
 
 
-async def read_fence(cell: Cell) -> Fence | None:
-    """Return the tenant's fence in a cell."""
-    rows = await cell.query("SELECT state, move, peer FROM fences WHERE tenant = %(tenant)s")
-    return Fence(*rows[0]) if rows else None
-
-
 async def _has_recorded(cell: Cell, fence: Fence, state: str) -> bool:
     """Whether the cell's audit log shows that the fence's move reached a state there."""
     return bool(await cell.query(FIND_STEP, move=str(fence.move), state=state))
-
-
-async def resume(source: Cell, account: str) -> None:
-    """Abort an interrupted deletion or move, using only the source. A copy in the target remains, but stays fenced.
-
-    Raises AdminError after the deletion or the switch.
-    """
-    await _find_tenant(source)
-    if (fence := await read_fence(source)) is None:
-        return
-    if fence.state == "deleted":
-        raise conflict(f"Tenant {source.tenant} was deleted. Only a backup still has its data.")
-    if fence.state not in ("leaving", "deleting"):
-        raise conflict(
-            f"Tenant {source.tenant} belongs to cell {fence.peer}. Repeat or abort the move in its source, with --to. "
-            "After the switch, the target must be running. If the target is lost, name a new cell with its number."
-        )
-    async with source.transaction():
-        if not await source.query(LOCK_FENCE, state=fence.state, move=fence.move):
-            raise conflict(FENCE_CHANGED)
-        await source.query(DELETE_FENCE)
-        await _audit(source, account, fence._replace(state="aborted"))
 
 
 async def _record_rollback(cell: Cell) -> None:
     """Treat the tenant as restored, because the other cell's events, sequences and renewed credentials are lost."""
     await cell.query("UPDATE tenants SET went_back_at = now() WHERE tenant = %(tenant)s")
     for table in TIMELINE_TABLES:
-        await _change_rows(cell, table, "UPDATE {} SET timeline = 0")
-
-
-async def _set_fence(cell: Cell, account: str, fence: Fence, **detail: object) -> None:
-    await cell.query(SET_FENCE, **fence._asdict())
-    await _audit(cell, account, fence, **detail)
-
-
-async def _audit(cell: Cell, account: str, fence: Fence, **detail: object) -> None:
-    detail |= {"tenant": cell.tenant, "state": fence.state}
-    if not fence.is_deletion:
-        detail |= {"move": str(fence.move), "peerCell": fence.peer}
-    action = "tenant.delete" if fence.is_deletion else "tenant.move"
-    await record_event(cell.connection, tenant=None, account=account, action=action, detail=detail)
-
-
-async def _find_tenant(cell: Cell) -> object:
-    """Return the tenant's time of creation, which distinguishes it from another cell's tenant of the same name."""
-    if found := await cell.query(FIND_TENANT):
-        return found
-    raise AdminError(Reason.NOT_FOUND, f"there is no tenant {cell.tenant!r}: see `postseal tenant list`")
+        await change_rows(cell, table, "UPDATE {} SET timeline = 0")
 
 
 _STREAM_IDS: LiteralString = """
@@ -583,7 +462,7 @@ LIMIT 1
 
 
 async def _check_cells(source: Cell, target: Cell) -> None:
-    ours, theirs = await _find_tenant(source), await target.query(FIND_TENANT)
+    ours, theirs = await find_tenant(source), await target.query(FIND_TENANT)
     ids = [stream for (stream,) in await source.query(OWN_IDS)]
     if source.number == target.number or await target.query(CLASHING_IDS, ids=ids, bits=CELL_BITS):
         raise conflict(
@@ -618,8 +497,8 @@ WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s)
 
 async def _check_columns(source: Cell, target: Cell) -> None:
     """Refuse a table or column that an administrator added to only one cell, because the copy would fail."""
-    tables = await _list_tables(source)
-    await _list_tables(target)
+    tables = await list_tables(source)
+    await list_tables(target)
     ours, theirs = set(await source.query(COLUMNS, tables=tables)), set(await target.query(COLUMNS, tables=tables))
     for table, _, column in sorted(ours ^ theirs):
         raise conflict(
@@ -667,72 +546,6 @@ async def _check_credentials(source: Cell, target: Cell) -> None:
         )
 
 
-# An open transaction counts in two cases:
-# * It has written to `intents`. Its role does not show for which tenant, because the role may since have been
-#   disallowed, renamed or dropped.
-# * It belongs to the service, or to an application that does not serve only other tenants. An old snapshot does not
-#   show the fence, so the transaction counts even if it has not written yet.
-OPEN_TRANSACTIONS: LiteralString = """
-SELECT l.virtualxid, format('session %%s of %%s', pid, pg_get_userbyid(a.usesysid))
-FROM pg_locks l JOIN pg_stat_activity a USING (pid)
-WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = current_database()
-  AND NOT pg_has_role(a.usesysid, current_user, 'MEMBER')
-  AND (
-      pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
-      OR (
-          EXISTS (
-              SELECT FROM pg_roles r
-              WHERE starts_with(r.rolname, %(prefix)s || '_') AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
-          )
-          AND a.usename NOT IN (SELECT login FROM enqueue_logins GROUP BY login HAVING bool_and(tenant <> %(tenant)s))
-      )
-  )
-"""
-# A prepared transaction can write nothing more, so it counts only if it has written to our schema.
-PREPARED_TRANSACTIONS: LiteralString = """
-WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted)
-SELECT p.transaction::text, format('the prepared transaction %%L of %%s', p.gid, p.owner)
-FROM pg_prepared_xacts p
-JOIN locks own ON own.transactionid = p.transaction
-JOIN locks l ON l.virtualtransaction = own.virtualtransaction AND l.mode <> 'AccessShareLock'
-JOIN pg_class c ON c.oid = l.relation AND c.relnamespace = 'postseal'::regnamespace
-WHERE p.database = current_database()
-"""
-
-
-async def _drain(source: Cell) -> str | None:
-    """Wait for the open transactions, as CREATE INDEX CONCURRENTLY does. Describes one that outlasts DRAIN_S."""
-    give_up_s = time.monotonic() + DRAIN_S
-    for query in (OPEN_TRANSACTIONS, PREPARED_TRANSACTIONS):
-        older = {transaction for transaction, _ in await source.query(query, prefix=source.prefix)}
-        while blockers := [
-            description
-            for transaction, description in await source.query(query, prefix=source.prefix)
-            if transaction in older
-        ]:
-            if time.monotonic() > give_up_s:
-                return min(blockers)
-            await asyncio.sleep(DRAIN_POLL_S)
-    return None
-
-
-TENANT_TABLES: LiteralString = """
-SELECT relname, pg_get_userbyid(relowner), has_table_privilege(c.oid, 'DELETE')
-FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attname = 'tenant'
-WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r' AND relname <> 'fences' ORDER BY relname
-"""
-
-
-async def _list_tables(cell: Cell) -> list[str]:
-    """Return the tables with tenants' rows, referenced tables first. Raises AdminError if a table is inaccessible."""
-    tables = await cell.query(TENANT_TABLES)
-    for name, owner, is_accessible in tables:
-        if not is_accessible:
-            problem = FOREIGN_TABLE.format(role=f"{cell.prefix}_owner", name=name, owner=owner)
-            raise conflict(f"Cell {cell.number}: {problem}")
-    return await sort_tables(cell.connection, [name for name, _, _ in tables])
-
-
 async def _read_timeline(cell: Cell) -> int:
     [row] = await cell.query(READ_TIMELINE)
     return await check_timeline(cell.connection, row, {})
@@ -758,33 +571,10 @@ async def _copy_table(source: Cell, target: Cell, table: str) -> None:
     await load(chunk)
 
 
-async def _delete_rows(cell: Cell, keep: tuple[str, ...]) -> None:
-    for table in reversed(await _list_tables(cell)):
-        if table not in keep:
-            await _change_rows(cell, table, "DELETE FROM {}")
-
-
-async def _change_rows(cell: Cell, table: str, change: LiteralString, **parameters: object) -> None:
-    """Apply an UPDATE or DELETE without a WHERE clause to the tenant's rows, in the caller's transaction."""
-    # FOR UPDATE keeps each ctid valid. IS TRUE keeps the planner from scanning the tenant's index for each batch.
-    where = " WHERE ctid = ANY (string_to_array(%(ctids)s, ' ')::tid[]) AND (tenant = %(tenant)s) IS TRUE"
-    statement = sql.SQL(change + where).format(sql.Identifier(table))
-    async for rows in _read_batches(cell, table, "SELECT ctid FROM {} WHERE tenant = %(tenant)s FOR UPDATE"):
-        await cell.query(statement, ctids=" ".join(ctid for (ctid,) in rows), **parameters)
-
-
 async def _read_digest(cell: Cell, table: str) -> int:
     """Return the sum of the rows' hashes, which does not depend on their order."""
     # A role's name is otherwise quoted only if it is a keyword, and PostgreSQL's versions have different keywords.
     await cell.query("SET LOCAL quote_all_identifiers = on")
-    digest = sum([sum(value for (value,) in rows) async for rows in _read_batches(cell, table, ROW_HASHES)])
+    digest = sum([sum(value for (value,) in rows) async for rows in read_batches(cell, table, ROW_HASHES)])
     await cell.query("SET LOCAL quote_all_identifiers = off")
     return digest
-
-
-async def _read_batches(cell: Cell, table: str, query: LiteralString) -> AsyncIterator[list[TupleRow]]:
-    """Read a query in short statements. The server ends a frozen command's session only between two statements."""
-    await cell.query(sql.SQL("DECLARE batches NO SCROLL CURSOR FOR " + query).format(sql.Identifier(table)))
-    while rows := await cell.query("FETCH %(count)s FROM batches", count=BATCH_ROWS):
-        yield rows
-    await cell.query("CLOSE batches")

@@ -1,6 +1,6 @@
 """Tenants, their projects, and the database logins that may insert intents for them.
 
-`recovery/move.py` moves and deletes tenants. The database administrator creates each login, as a member of the role
+The package `recovery` moves and deletes tenants. The database administrator creates each login, as a member of the role
 `<role prefix>_enqueue`.
 """
 

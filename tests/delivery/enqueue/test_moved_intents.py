@@ -8,7 +8,7 @@ from fleet import as_owner
 from outgoing import new_tenant
 from postseal.database.access import Access
 from postseal.errors import AdminError
-from postseal.recovery import move
+from postseal.recovery import fences, move
 from postseal.recovery.cells import number_cell, open_cell
 from postseal.settings import Settings
 
@@ -21,7 +21,7 @@ async def test_a_move_waits_for_old_snapshots_and_refuses_new_intents(
         async with open_cell(access, "acme") as source, open_cell(shared_access, "acme") as target:
             await move.Move(source, target, Settings(), "os:ada").run()
 
-    monkeypatch.setattr(move, "DRAIN_S", 0)
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
     await number_cell(shared_access, 1)
     with new_application(access) as application, new_application(access) as neighbour, neighbour.connect() as other:
         for tenant, login in (("acme", application), ("umbra", neighbour)):
