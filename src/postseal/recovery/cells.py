@@ -87,10 +87,15 @@ class Cell:
 
     @asynccontextmanager
     async def transaction(self, begin: LiteralString = BEGIN) -> AsyncGenerator[None]:
-        """Commit the block, or raise Unavailable. After any exception, the session must end."""
+        """Commit the block, or raise Unavailable or AdminError. After any exception, the session must end."""
         with CommitWitness(self.connection) as witness:
             await self.connection.execute(begin)
             yield
+            if not await self.query(IS_LOCK_VALID, owner=f"{self.prefix}_owner"):
+                raise conflict(
+                    f"This login has lost the role {self.prefix}_owner, so its last step was rolled back. "
+                    "The tenant may be paused. Repeat the command with a login that has the role."
+                )
             with reporting_slow_commit():
                 witness.require_commit((await self.connection.execute("COMMIT")).statusmessage)
 
@@ -136,6 +141,11 @@ SELECT FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext(%(tenant)s)::oid
   AND a.datname = current_database() AND pid <> pg_backend_pid()
   AND (a.usename IS NULL OR pg_has_role(a.usesysid, %(owner)s, 'MEMBER'))
+"""
+# A session keeps the privileges of SET ROLE after its login has lost that role. Other commands then ignore its lock.
+IS_LOCK_VALID: LiteralString = """
+SELECT 1 FROM pg_stat_get_activity(pg_backend_pid()) a LEFT JOIN pg_roles login ON login.oid = a.usesysid
+WHERE login.oid IS NULL OR pg_has_role(login.oid, %(owner)s, 'MEMBER')
 """
 
 

@@ -55,8 +55,8 @@ DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
 END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
 FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
 VALID_LOGINS: LiteralString = "SELECT login, tenant FROM enqueue_logins WHERE login = pg_get_userbyid(role)"
-# A switch and an abort must not both succeed. The tenant's lock is not enough, because other commands overlook a
-# session whose login has lost the owner role.
+# A switch and an abort must not both succeed. The tenant's lock is not enough, because a login can lose the owner
+# role, and with it the lock, during a commit.
 LOCK_FENCE: LiteralString = """
 SELECT 1 FROM fences WHERE tenant = %(tenant)s AND state = %(state)s AND move IS NOT DISTINCT FROM %(move)s FOR UPDATE
 """
