@@ -107,6 +107,7 @@ def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, access
     advice = outbound("migrate", "--new-deployment-key").text
     assert "rotate-secret" in advice
     assert "restart every" in advice  # A running process keeps the NATS key that it derived at its start.
+    assert outbound("migrate", "--new-deployment-key").code == 0  # This run keeps the key, so it has no audit event.
     with as_owner(access) as owner:
         assert owner.execute("SELECT FROM platform_audit_events WHERE action = 'deployment-key.replace'").rowcount == 1
     assert outbound("destination", "rotate-secret", "acme", "apollo", "first", "--json").document

@@ -48,6 +48,10 @@ FIRST_START_ATTEMPTS: Final = 6
 """The first start creates the key only after the database confirms that it has none. A new database can be slow."""
 TARGET_TTL_S: Final = 5.0
 MAX_TARGETS: Final = 10_000
+ROTATE_SECRETS: Final = (
+    "The key file is current, but it does not decrypt these secrets. Run `postseal destination rotate-secret` or "
+    "`postseal webhook rotate-secret` for each receiver that fails with secret_unusable, and give it the new secret."
+)
 
 Schemes = Literal["v1", "v1a", "both"]
 
@@ -73,7 +77,7 @@ def migrate_fingerprint(
         owner.execute(SET_SEARCH_PATH)
         limit_waits(owner)
         owner.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{prefix}_owner")))
-        if replacement is not None:
+        if replacement is not None and owner.execute(READ_FINGERPRINT).fetchone() != (replacement,):
             owner.execute("DELETE FROM postseal.deployment_key")
             owner.execute(INSERT_FINGERPRINT, [replacement])
             values = (account, "deployment-key.replace", "{}", UUID(bytes=new_correlation_id()))
@@ -224,8 +228,9 @@ class Targets:
                 unusable += 1
             self._cache.put((tenant, stream, versions[stream]), targets[stream])
         if unusable:
-            file = str(self._key_file)
-            _log.error("secrets_not_opened", tenant=tenant, destinations=unusable, file=file, advice=RESTORE_KEY)
+            is_current = await self._database.transact(read_fingerprint, tenant=None) == self._key.fingerprint
+            file, advice = str(self._key_file), ROTATE_SECRETS if is_current else RESTORE_KEY
+            _log.error("secrets_not_opened", tenant=tenant, destinations=unusable, file=file, advice=advice)
         return targets
 
     async def _reload_key(self) -> None:

@@ -29,7 +29,7 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import schedule, worker
-from postseal.delivery.destination_secrets import Targets
+from postseal.delivery.destination_secrets import Targets, migrate_fingerprint
 from postseal.delivery.destinations import resume
 from postseal.delivery.push.http import HttpSender, PushRequest
 from postseal.delivery.push.secrets import DeploymentKey
@@ -251,6 +251,22 @@ async def test_a_wrong_deployment_key_costs_no_attempt(access: Access, database:
     assert await run_batch(batch_worker(database, answering(AttemptResult(Code.STATUS_5XX)))) == Counts(
         claimed=2, dead=2
     )  # the only attempt allowed
+
+
+@pytest.mark.parametrize(
+    ("is_replaced", "advice"), [(False, "Copy the current key"), (True, "The key file is current")]
+)
+async def test_the_log_does_not_ask_for_a_deployment_key_that_was_replaced(
+    access: Access, database: Database, advice: str, *, is_replaced: bool
+):
+    """The old key may have been stolen."""
+    make_destination(access, queued=1)
+    key = DeploymentKey(bytes(32))
+    with as_owner(access) as owner:
+        migrate_fingerprint(owner, access.prefix, "os:ada", replacement=key.fingerprint if is_replaced else None)
+    with capture_logs() as logs:
+        await run_batch(batch_worker(database, at_once(), targets=Targets(database, key, lambda: 0.0)))
+    assert logs[0]["advice"].startswith(advice)
 
 
 async def test_a_delivery_that_cannot_be_signed_waits_alone_and_costs_no_attempt(access: Access, database: Database):
