@@ -601,3 +601,14 @@ def test_new_passwords_do_not_wait_long_for_a_lock(empty: Access, monkeypatch: p
         owner.execute("SET statement_timeout = '20s'")
         with pytest.raises(psycopg.errors.LockNotAvailable):
             migrate(owner, empty.prefix, empty.passfile, new_passwords=True)
+
+
+def test_only_the_first_migration_lets_the_service_connect_to_a_closed_database(empty: Access):
+    with as_owner(empty) as owner:
+        owner.execute(f"REVOKE CONNECT ON DATABASE {owner.info.dbname} FROM PUBLIC".encode())
+        empty.migrate()
+        empty.check()
+        owner.execute(f"REVOKE CONNECT ON DATABASE {owner.info.dbname} FROM {empty.prefix}_ingest".encode())
+    empty.migrate()
+    with pytest.raises(StartupError, match="Grant CONNECT"):
+        empty.check()

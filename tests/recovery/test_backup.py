@@ -23,7 +23,7 @@ from fleet import as_owner, enrol, locked_stream
 from outgoing import new_destination
 from postseal.database.access import Access
 from postseal.database.embedded import MIB, try_lock
-from postseal.database.migrate import migrations, read_passwords
+from postseal.database.migrate import SET_OPTION_VERSION, migrations, read_passwords
 from postseal.errors import ArchiveError, StartupError
 from postseal.recovery import backup
 from postseal.recovery.archive import Folder, verify_parts
@@ -165,6 +165,14 @@ def reader(access: Access, *rights: str) -> Iterator[Access]:
             yield replace(access, owner=make_conninfo(access.owner, user=name, password=password))
         finally:
             owner.execute(sql.SQL("DROP OWNED BY {0}; DROP ROLE {0}").format(role))
+
+
+def test_a_member_that_may_not_switch_to_the_owner_can_back_up(access: Access, archive: Path):
+    enrol(access)
+    with as_owner(access) as owner:
+        option = "WITH SET FALSE" if owner.info.server_version >= SET_OPTION_VERSION else ""
+    with reader(access, "GRANT postseal_owner TO {} " + option) as login:
+        assert back_up(login, archive).rows == {table: len(rows) for table, rows in contents(access).items()}
 
 
 def test_read_only_login_is_sufficient(access: Access, archive: Path):

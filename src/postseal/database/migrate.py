@@ -206,6 +206,9 @@ def migrate(
                     f"enough. As a superuser, run `GRANT {roles} TO {login} WITH ADMIN OPTION`, then try again."
                 ) from None
             raise
+        if todo == migrations():  # Later, a missing privilege may be an administrator's way to keep the service out.
+            for (role,) in connection.execute(LACKING_CONNECT, [[f"{prefix}_{part}" for part in Part]]):
+                _execute(connection, "GRANT CONNECT ON DATABASE {} TO {}", connection.info.dbname, role)
         if todo and embedded:
             connection.execute(LIMIT_APPLICATIONS)
             _execute(connection, "ALTER DATABASE {} SET temp_file_limit = '1GB'", connection.info.dbname)
@@ -231,6 +234,9 @@ def _make_version_readable(connection: psycopg.Connection, prefix: str) -> None:
         connection.execute("ALTER TABLE postseal.schema_migrations NO FORCE ROW LEVEL SECURITY")
 
 
+LACKING_CONNECT: LiteralString = """
+SELECT role FROM unnest(%s::text[]) AS role WHERE NOT has_database_privilege(role, current_database(), 'CONNECT')
+"""
 # A login gets the ADMIN OPTION for a role that it creates, but pg_upgrade from version 15 does not add the option.
 LACKING_ADMIN_OPTION: LiteralString = """
 SELECT string_agg(quote_ident(r.rolname), ', ' ORDER BY r.rolname), quote_ident(login.rolname)
@@ -239,10 +245,16 @@ WHERE r.rolname = ANY (%s) AND NOT pg_has_role(r.oid, 'MEMBER WITH ADMIN OPTION'
 """
 
 
+def can_set_role(connection: psycopg.Connection, role: str) -> bool:
+    """Whether the role exists, and the login may switch to it. Since PostgreSQL 16, membership is not enough."""
+    privilege = "SET" if connection.info.server_version >= SET_OPTION_VERSION else "MEMBER"
+    query = "SELECT FROM pg_roles WHERE rolname = %s AND pg_has_role(oid, %s)"
+    return bool(connection.execute(query, [role, privilege]).rowcount)
+
+
 def _join_role(connection: psycopg.Connection, role: str) -> None:
     """Let the login switch to a role and inherit from it. Even a redundant GRANT would need the ADMIN OPTION."""
-    privilege = "SET" if connection.info.server_version >= SET_OPTION_VERSION else "MEMBER"
-    if connection.execute("SELECT pg_has_role(%s, %s)", [role, privilege]).fetchone() != (True,):
+    if not can_set_role(connection, role):
         _execute(connection, "GRANT {} TO CURRENT_USER", role)
     if connection.execute("SELECT pg_has_role(%s, 'USAGE')", [role]).fetchone() != (True,):
         if connection.info.server_version < SET_OPTION_VERSION:

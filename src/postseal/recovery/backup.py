@@ -41,6 +41,7 @@ from postseal.database.migrate import (
     FIND_RESTORE_MARKER,
     RESTORE_MARKER,
     RESTORE_UNFINISHED,
+    can_set_role,
     has_own_schema,
     migrations,
     pending,
@@ -247,7 +248,6 @@ def _dump_table(connection: psycopg.Connection, table: str, folder: Path, files:
         return cursor.rowcount
 
 
-IS_MEMBER: LiteralString = "SELECT 1 FROM pg_roles WHERE rolname = %s AND pg_has_role(oid, 'MEMBER')"
 HAS_HIDDEN_ROWS: LiteralString = """
 SELECT 1 FROM pg_class WHERE relnamespace = to_regnamespace('postseal')
   AND (row_security_active(oid) OR NOT has_schema_privilege(relnamespace, 'USAGE'))
@@ -261,19 +261,19 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
         connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         connection.read_only = True
         # A read-only login, such as a member of pg_read_all_data, cannot switch to the owner's role.
-        is_member = connection.execute(IS_MEMBER, [owner]).fetchone()
-        if not is_member and connection.execute(HAS_HIDDEN_ROWS).fetchone():
+        can_switch = can_set_role(connection, owner)
+        if not can_switch and connection.execute(HAS_HIDDEN_ROWS).fetchone():
             raise ArchiveError(
                 f"The login {connection.info.user} cannot read every row. Use the owner's login, or a separate backup "
                 "login with pg_read_all_data and BYPASSRLS. These privileges give access to the data of all tenants."
             )
-        for name, other in connection.execute(FOREIGN_TABLES, [owner]) if is_member else ():
+        for name, other in connection.execute(FOREIGN_TABLES, [owner]) if can_switch else ():
             raise ArchiveError(FOREIGN_TABLE.format(role=owner, name=name, owner=other))
         while True:
             if not (has_own_schema(connection, access.prefix) and (tables := connection.execute(TABLES).fetchall())):
                 raise ArchiveError("The database has no postseal schema, so there is nothing to back up.")
             with connection.transaction():
-                if is_member:
+                if can_switch:
                     connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(owner)))
                 _lock_tables(connection, [name for (name,) in tables])
                 connection.execute(allow_long_work(LOCK_WAIT_MS))  # The first SELECT takes the snapshot.
