@@ -394,9 +394,17 @@ def test_revoking_all_includes_a_credential_with_a_forged_time(local: Cli, tenan
         assert owner.execute(query, [tenant]).fetchall() == [(True,)]
 
 
-def test_an_invitation_names_the_projects_that_the_device_will_leave(local: Cli, tenant: str) -> None:
+def test_an_invitation_names_the_projects_that_the_device_will_leave(
+    local: Cli, tenant: str, shared_access: Access
+) -> None:
     assert local("project", "create", tenant, "zeus").code == 0
-    assert "the device leaves apollo. " in local("device", "invite", tenant, "d1", "--project", "zeus", "--add-key").err
+    invite = ("device", "invite", tenant, "d1", "--project", "zeus", "--add-key")
+    assert "the device leaves apollo. " in local(*invite).err
+    with as_owner(shared_access) as owner:
+        for project in ("p1", "p2", "p3", "p4"):
+            assert local("project", "create", tenant, project).code == 0
+            owner.execute("INSERT INTO streams (tenant, producer, project) VALUES (%s, 'd1', %s)", [tenant, project])
+    assert "the device leaves apollo, p1, p2 and 2 more. " in local(*invite).err
 
 
 @pytest.mark.parametrize("has_commands", [True, False])
