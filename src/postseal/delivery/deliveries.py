@@ -578,7 +578,10 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
             return Cancelled.CANCELLED
         if state in ("pending", "delivering"):
             raise AdminError(Reason.CONFLICT, "the delivery was queued during this call: cancel it again")
-        advice = "use `postseal dead-letter dismiss`" if state == "dead" else "nothing is left to cancel"
+        advice = {
+            "dead": "use `postseal dead-letter dismiss`",
+            "expired": "an earlier attempt may still take effect, so check `postseal delivery show`",
+        }.get(state, "nothing is left to cancel")
         raise AdminError(Reason.CONFLICT, f"the delivery is {state} already: {advice}")
     detail = {"delivery": str(delivery), "ended": outcome}
     await record_event(
