@@ -166,6 +166,9 @@ def test_status_says_that_no_process_uploads_without_calling_it_a_problem(
     assert device("status", "--json").document["conditions"] == []
     with (home := own_device.Home(device.home)).lock("syncing"):
         assert not awaits_sync()
+    with monkeypatch.context() as patched:
+        patched.setattr(own_device.Home, "is_read_only", lambda _home: True)
+        assert not awaits_sync()
     home.conditions.report("sending", "unreachable", "the service is down")
     assert not awaits_sync()
 

@@ -614,7 +614,9 @@ def _status(args: Namespace) -> None:
 
 
 def _awaits_sync(status: Status, home: Home) -> bool:
-    """Whether events are pending only because no sync runs."""
+    """Whether events are pending only because no sync runs. A read-only home cannot show that."""
+    if home.is_read_only():
+        return False
     with suppress(OSError):
         if abs(read_stamp_age_s(home.progress)) < SYNC_GAP_S:
             return False
