@@ -7,6 +7,7 @@ import os
 import re
 import socket
 import subprocess
+import threading
 from pathlib import Path
 from typing import LiteralString
 
@@ -506,3 +507,13 @@ def test_a_data_directory_that_cannot_be_examined_stops_the_command(
 def test_a_move_says_that_an_error_is_in_the_target(on_database: Cli, tmp_path: Path) -> None:
     (target := tmp_path / "target.toml").write_text('database_url = "postgresql://127.0.0.1:1/none"')
     assert "in the target cell: " in on_database("tenant", "move", "acme", "--to", target).why
+
+
+def test_a_thread_that_cannot_start_is_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+    previous = threading.stack_size(1 << 60)
+    try:
+        with pytest.raises(SystemExit), one_line_errors():
+            threading.Thread().start()
+    finally:
+        threading.stack_size(previous)
+    assert "TasksMax" in capsys.readouterr().err

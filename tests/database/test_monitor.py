@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import psycopg
@@ -99,6 +99,52 @@ def test_a_command_exits_when_its_database_dies(home: Path, command: str):
             process.kill()
     assert process.returncode == 1, errors
     assert errors.splitlines()[-1].startswith("postseal: The embedded database has stopped")
+
+
+def test_a_stalled_log_reader_does_not_block_the_exit(home: Path):
+    arguments = [Path(sys.executable).with_name("postseal"), "serve", "--port=0", "--processes=2", "--data-dir", home]
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert next_line(process)
+            with Path(f"/proc/{process.pid}/fd/2").open("wb", buffering=0) as log:
+                os.set_blocking(log.fileno(), False)
+                while log.write(b"x"):
+                    pass
+            kill_postmaster(home, signal.SIGQUIT)
+            assert process.wait(WAIT_SECONDS) == 1
+        finally:
+            process.kill()
+
+
+def test_a_busy_backend_of_a_killed_server_does_not_block_the_next_start(home: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(embedded, "UNRESPONSIVE_SECONDS", 0)
+    with start(home) as killed, closing(psycopg.connect(killed.dsn, options="-c statement_timeout=2min")) as busy:
+        busy.pgconn.send_query(b"DO $$ BEGIN RAISE LOG 'looping'; LOOP END LOOP; END $$")
+        until(lambda: "looping" in Home(home).log_file.read_text())
+        kill_postmaster(home, signal.SIGKILL)
+        with start(home) as server:
+            assert query(server, "SELECT 1") == [(1,)]
+
+
+def test_the_error_for_a_moved_directory_warns_of_an_empty_database(folder: Path):
+    paths, log, signals = Home(folder / "moved"), Log().logger, list[int]()
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    with (
+        pytest.raises(StartupError, match="has disappeared"),
+        embedded.monitor(paths, Disk(paths, min_free_bytes=0, log=log), log),
+    ):
+        until(lambda: signals)
+
+
+def test_a_start_names_a_disk_that_is_too_full_for_the_log(folder: Path):
+    if in_own_namespace(f"{__file__}::test_a_start_names_a_disk_that_is_too_full_for_the_log"):
+        return
+    with small_disk(folder / "disk", 200) as mount:
+        put_made_home(mount / "home")
+        open_home(mount / "home").log_file.write_bytes(b"")
+        fill(mount, leave_mib=0)
+        with pytest.raises(StartupError, match="Free some space"):
+            start(mount / "home")
 
 
 @pytest.mark.anyio

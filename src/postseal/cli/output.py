@@ -8,13 +8,22 @@ from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn, TextIO, cast
 from uuid import UUID
 
-from postseal.errors import PARTLY_DONE, PORT_IN_USE, PostsealError, TenantFenced, Unavailable, WritesRefused
+from postseal.errors import (
+    PARTLY_DONE,
+    PORT_IN_USE,
+    PostsealError,
+    StartupError,
+    TenantFenced,
+    Unavailable,
+    WritesRefused,
+)
 
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
+STALLED_READER_S = 5.0
 TRY_AGAIN = "Try again"
 PUBLIC_IDS = ("command", "delivery", "broadcast", "credentialId", "keyid", "idempotencyKey")
 SECRET_LOST = "its secret cannot be shown again. Revoke or replace the secret"  # noqa: S105 - a message
@@ -74,10 +83,10 @@ def echo(lines: str) -> None:
     print(*map(text, lines.split("\n")), sep="\n", flush=True)
 
 
-def can_print(wait_s: float = 0) -> bool:
-    """Whether stdout accepts a few lines without blocking. Waits up to `wait_s` for room."""
+def can_print(wait_s: float = 0, stream: TextIO | None = None) -> bool:
+    """Whether `stream`, by default stdout, accepts a few lines without blocking. Waits up to `wait_s` for room."""
     try:
-        return bool(select.select([], [sys.stdout], [], wait_s)[1])
+        return bool(select.select([], [stream or sys.stdout], [], wait_s)[1])
     except (OSError, TypeError):  # The stream has no descriptor, or is None.
         return True
 
@@ -152,7 +161,14 @@ def one_line_errors() -> Generator[None]:
         with database_errors(OUTCOME_UNKNOWN):
             yield
     except PostsealError as error:
+        # A service manager restarts the service only after it exits, so a stalled log reader must not block the exit.
+        if isinstance(error, StartupError) and not can_print(STALLED_READER_S, sys.stderr):
+            raise SystemExit(1) from None
         fail(str(error))
+    except RuntimeError as error:
+        if str(error) != "can't start new thread":
+            raise
+        fail(f"Cannot start a thread. Raise the limit on threads: `ulimit -u` or TasksMax. {OUTCOME_UNKNOWN}")
     except OSError as error:
         if error.errno == errno.EPIPE:
             raise

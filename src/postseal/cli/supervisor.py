@@ -24,6 +24,7 @@ import uvloop
 
 from postseal import logs, metrics, tracing
 from postseal.cli import SecretFilter
+from postseal.cli.output import one_line_errors
 from postseal.console.app import Console
 from postseal.database.access import Access, open_access
 from postseal.database.session import Session
@@ -321,7 +322,7 @@ def run_child() -> None:
         asyncio.get_running_loop().call_later(HEARTBEAT_S, send_heartbeats)
 
     os.set_blocking(sys.stdout.fileno(), False)
-    try:
+    with one_line_errors():
         opening = open_access(settings, log=_log, migrates=False, creates=False)
         with defer_signals(), socket.socket(fileno=descriptor) as listener, opening as access:
             # The package may have been upgraded since the supervisor's check. An external database is not checked
@@ -331,5 +332,3 @@ def run_child() -> None:
             listener.set_inheritable(False)
             console = socket.socket(fileno=others[0]) if others else None
             uvloop.run(run(settings, access, listener, send_heartbeats, console=console, is_child=True))
-    except StartupError as error:
-        sys.exit(f"postseal: {error}")

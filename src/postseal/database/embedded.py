@@ -388,16 +388,16 @@ def stop_postmaster(home: Home, pid: int | None = None) -> bool:
     # A server that is stuck in recovery ignores a fast shutdown.
     steps = STOP_STEPS_SECONDS if is_answering else STUCK_STEPS_SECONDS
     for step, seconds in steps:
-        signalled = None
+        signalled = set[int]()
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             if not server_lives(home):
                 return True
             postmaster = pid or living_pid(home)
-            if postmaster is not None and postmaster != signalled:
-                with suppress(ProcessLookupError):  # the children of a dead postmaster exit by themselves
-                    os.kill(postmaster, step)
-                signalled = postmaster
+            for process in ({postmaster} if postmaster else _find_orphans(home)) - signalled:
+                with suppress(ProcessLookupError):
+                    os.kill(process, step)
+                signalled.add(process)
             time.sleep(POLL_SECONDS)
     return False
 
@@ -444,14 +444,30 @@ def living_pid(home: Home) -> int | None:
         return pid
     with suppress(OSError):  # the process has exited
         try:
-            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-                with suppress(FileNotFoundError):
-                    if descriptor.samefile(home.root / "lock" / "server"):
-                        return pid
+            if _has_server_lock(home, pid):
+                return pid
         except PermissionError:  # Root needs CAP_SYS_PTRACE to see another user's files, and Docker withholds it.
             if Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[1:3] == [b"-D", bytes(home.data)]:
                 return pid
     return None
+
+
+def _find_orphans(home: Home) -> set[int]:
+    """Return the server's remaining processes. A busy backend does not notice that its postmaster was killed."""
+    orphans = set[int]()
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if (process / "comm").read_bytes() == b"postgres\n" and _has_server_lock(home, int(process.name)):
+                orphans.add(int(process.name))
+    return orphans
+
+
+def _has_server_lock(home: Home, pid: int) -> bool:
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if descriptor.samefile(home.root / "lock" / "server"):
+                return True
+    return False
 
 
 def rotate_log(home: Home) -> None:
@@ -722,6 +738,10 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
             if not server_lives(home):
                 output = home.log_file.read_bytes()[log_offset:].decode(errors="replace")
                 problem = f"PostgreSQL did not start: {last_error(output)} (see {home.log_file})"
+                if (
+                    SPACE_ADVICE not in problem and not shutil.disk_usage(home.log_file).free
+                ):  # The error is not logged.
+                    raise StartupError(f"{problem}. {SPACE_ADVICE}")
                 raise StartupError(f"{problem}. {RECOVERY_ADVICE}" if is_recovery else problem)
             limit = RECOVERY_SECONDS if answer == pq.Ping.REJECT else START_SECONDS
             if time.monotonic() - began > limit:
@@ -802,6 +822,11 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
     finally:
         done.set()
         thread.join()
+        if failed.is_set() and not os.path.lexists(home.data):
+            raise StartupError(
+                f"{home.data} has disappeared. Put it back or change --data-dir before you start postseal again. "
+                "Otherwise postseal may create an empty database."
+            )
         if failed.is_set():
             raise StartupError(
                 f"The embedded database has stopped or does not answer. Check {home.log_file} and the free disk "
