@@ -642,6 +642,47 @@ def test_enrolment_is_repeated_after_a_lost_response(plane: Plane, tmp_path: Pat
     assert b'"credential"' in lost[0]
 
 
+@pytest.mark.parametrize(("path", "status"), [(b"/enrolments", "520 X"), (b"/streams/", "502 X")])
+def test_each_request_of_an_enrolment_outlasts_an_outage(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: bytes, status: str
+):
+    """A CI job failed after the service had taken its name, so a new runner could not enrol."""
+    pauses = list[float]()
+
+    def respond(request: bytes) -> bytes | None:
+        return answer(status, b"<html>") if path in request and len(pauses) < 10 else None
+
+    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", 600.0)
+    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: 2 * len(pauses)))
+    with listening(between(plane.url, respond)) as port:
+        plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
+    assert len(pauses) == 10
+
+
+def test_an_enrolment_names_a_proxy_that_removes_the_credential(plane: Plane, tmp_path: Path):
+    def remove(request: bytes) -> bytes:
+        return forward(plane.url, request.replace(b"Authorization:", b"Removed:"))
+
+    with listening(between(plane.url, remove)) as port, pytest.raises(DeviceError, match=r"just issued.*Authorization"):
+        plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
+
+
+def test_an_enrolment_names_a_blocked_request_for_keys(plane: Plane, tmp_path: Path):
+    def block(request: bytes) -> bytes | None:
+        return answer("403 X", b"<html>") if b"/v1/keys" in request else None
+
+    with listening(between(plane.url, block)) as port, pytest.raises(Unreachable, match="must allow GET /v1/keys"):
+        plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
+
+
+def test_an_enrolment_without_a_direct_connection_suggests_a_proxy(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.connection.getproxies", dict)
+    with pytest.raises(Unreachable, match="set HTTPS_PROXY for this process"):
+        plane.enrol(tmp_path / "home", "sensor", url="https://127.0.0.1:1")
+
+
 def test_enrolment_outlasts_an_outage_after_a_long_rate_limit(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):

@@ -278,13 +278,13 @@ def test_timeouts_that_do_not_depend_on_the_size_leave_batches_large(device: Dev
     assert device.outbox.streams()[0].pending == 0
 
 
-@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize(("count", "status"), [(1, 413), (2, 413), (1, 403)])
 def test_a_last_result_that_a_proxy_refuses_arrives_without_its_value(
-    plane: Plane, device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, count: int
+    plane: Plane, device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, *, count: int, status: int
 ):
     """Regression: the command's sender waited until the device sent another event."""
     monkeypatch.setattr(sender, "MIN_LOSSES", 2)
-    limit_bodies(cron, 4_000, 413)
+    limit_bodies(cron, 4_000, status)
     plane.deliver("sensor", count)
     assert device.receive(lambda _: {"text": "x" * 5_000}).handled == count
     cron.run(120, 3)

@@ -647,9 +647,19 @@ def network_error(host: str, error: Exception, *, is_connected: bool, scheme: st
         failure = Unreachable
     else:
         failure = Offline
-    if scheme == "https" and not is_connected and getproxies().keys() & {"http", "all"} and "https" not in getproxies():
-        remedy += ". To use a proxy, set HTTPS_PROXY, because this client ignores HTTP_PROXY and ALL_PROXY"
+    if scheme == "https" and not is_connected:
+        remedy += _advise_on_proxy(error)
     return failure(f"{host} cannot be reached: {cause}", advice=f"{RETRIES} {remedy}.")
+
+
+def _advise_on_proxy(error: Exception) -> str:
+    """Extend the advice for a failed direct connection. A service manager does not pass on the shell's variables."""
+    proxies = getproxies()
+    if "https" in proxies:
+        return ""
+    if proxies.keys() & {"http", "all"}:
+        return ". To use a proxy, set HTTPS_PROXY, because this client ignores HTTP_PROXY and ALL_PROXY"
+    return "" if isinstance(error, ssl.SSLError) else ". If the network needs a proxy, set HTTPS_PROXY for this process"
 
 
 def _describe(error: Exception) -> str:

@@ -35,7 +35,7 @@ from postseal.device.identity import (
 from postseal.device.logs import log, name_projects
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.repair import PAGE, can_repair, discard_snapshot
-from postseal.device.responses import ForeignResponse, Response, advise_on_request
+from postseal.device.responses import ForeignResponse, Response, advise_on_request, is_outage, naming_request
 from postseal.device.results import Results, write_waiting
 from postseal.device.sender import explain_blocked, read_stream, settle_duplicates
 from postseal.device.settlements import SETTLE_PATH, confirm_settlements
@@ -62,10 +62,10 @@ from postseal.wire.keyset import KeysetRefused
 from postseal.wire.payload import ID
 
 RATE_LIMIT_WAIT_S = 300.0
-OUTAGE_WAIT_S = 30.0  # After a 502, 503 or 504. A failed connection is not repeated, because the URL may be wrong.
+OUTAGE_WAIT_S = 30.0  # A failed first connection is not repeated, because the URL may be wrong.
 CHECK_WAIT_S = 10.0  # The longest wait for a request that only checks an enrolled home. A boot may wait for it.
 READ_REPEATS = 5
-READ_REPEATS_S = 10.0  # A read that still fails after this long is not repeated.
+READ_REPEATS_S = 10.0  # A read that still fails after this long is repeated only during an outage.
 MAX_UNREAD_STREAMS = 3  # After this many failures, the known streams are skipped, so that timeouts do not add up.
 # Enrolling the same device does not end these conditions. With these codes, the subject ends with a project's name.
 LASTING_CODES = ("handler_failed", "handler_died", "handler_hangs", "program_running", "delivery_invalid")
@@ -466,7 +466,8 @@ def _redeem(
     """Return the new identity, and the next sequence for each project."""
 
     def get(path: str) -> Response:  # Repeat each request alone, or a strict rate limit would always stop the second.
-        return _repeat_read(partial(http.get, path))
+        with naming_request(f"GET {path}"):
+            return _repeat_read(partial(http.get, path))
 
     session = Session(url)
     with closing(HttpClient(session)) as http:
@@ -480,9 +481,14 @@ def _redeem(
             _Enrolment, lambda new: (new.tenant, new.device, new.keyid) == (tenant, device, key.keyid)
         )
         session.credential = enrolment.credential
-        next_sequences = _read_next_sequences(store, http, enrolment)
         try:
+            next_sequences = _read_next_sequences(store, http, enrolment)
             signing_keys = _repeat_read(partial(fetch_keyset, get, tenant, {}, 0, is_optional=True))
+        except NotEnrolled as error:
+            advice = "Look for a proxy that removes or changes the Authorization header. Then repeat this command."
+            raise NotEnrolled(
+                "the service refuses the credential that it has just issued", advice, code=error.code
+            ) from None
         except KeysetRefused as refused:
             raise HomeUnusable(f"the tenant's key set is not valid: {refused}", "Ask the service's operator.") from None
     identity = Identity(
@@ -535,15 +541,18 @@ def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) 
 
 def _repeat_read(read: Callable[[], T]) -> T:
     """Repeat a failed read. An enrolment needs one for each project, so some fail on an unreliable link."""
-    backoff, deadline_s = Backoff(), time.monotonic() + READ_REPEATS_S
-    for _ in range(READ_REPEATS):
+    backoff, started_s, failures = Backoff(), time.monotonic(), 0
+    while True:
         try:
             return read()
         except Unreachable as error:
-            if time.monotonic() + (pause_s := backoff.pause_s(error.retry_after_s)) > deadline_s:
+            failures, pause_s = failures + 1, backoff.pause_s(error.retry_after_s)
+            limit_s = READ_REPEATS_S if failures <= READ_REPEATS else 0.0
+            if not isinstance(error, ForeignResponse) or is_outage(error.status):
+                limit_s = max(limit_s, OUTAGE_WAIT_S)  # The name is taken now, and a new home could not get it back.
+            if time.monotonic() + pause_s >= started_s + limit_s:
                 raise
         time.sleep(pause_s)
-    return read()
 
 
 def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
@@ -557,7 +566,7 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
         """Pause and return True if the request should be repeated."""
         if status == HTTPStatus.TOO_MANY_REQUESTS:
             cause, limit_s = "too many enrolments come from this address", RATE_LIMIT_WAIT_S
-        elif status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT):
+        elif status and is_outage(status):
             cause, limit_s = "the service is unavailable", OUTAGE_WAIT_S
         else:
             return False

@@ -188,6 +188,18 @@ def foreign_response(status: int) -> RequestLost:
     return failure(status, advice + hint)
 
 
+def is_filtered(error: Unreachable) -> bool:
+    """Whether a gateway may have refused the request for its size or content. Firewalls often use 403 for both."""
+    if isinstance(error, ForeignResponse) and not isinstance(error, Throttled):
+        return HTTPStatus.BAD_REQUEST <= error.status < HTTPStatus.INTERNAL_SERVER_ERROR
+    return error.code == "request_too_large"
+
+
+def is_outage(status: int) -> bool:
+    """Whether a status reports a server's fault. Some gateways use their own statuses, such as 520."""
+    return status >= HTTPStatus.INTERNAL_SERVER_ERROR and status not in _LOGIN_STATUSES
+
+
 def advise_on_request(error: Unreachable, request: str, *, is_sync: bool = False) -> str:
     """Return the advice for a device's failed request. It names the request if a filter may have refused it."""
     status = error.status if isinstance(error, ForeignResponse) else 0

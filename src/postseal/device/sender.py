@@ -37,6 +37,7 @@ from postseal.device.responses import (
     TooFewPermits,
     Unsigned,
     advise_on_request,
+    is_filtered,
     naming_request,
 )
 from postseal.device.store import Store, retry_repaired
@@ -544,7 +545,7 @@ class Sender:
                 # Log the loss now, because no condition records it if the next batch arrives.
                 if elapsed_s >= RESPONSE_TIMEOUT_S and not self.error:
                     condition_log.warning("%s: a batch was lost after %.0f s: %s", self.project, elapsed_s, error)
-                if error.code == "request_too_large" and len(events) == 1:
+                if len(events) == 1 and is_filtered(error):
                     self._add_control(events[0])
                 self.batcher.on_lost(events, elapsed_s, error)
                 return None
