@@ -519,6 +519,30 @@ async def test_verify_prints_its_findings_if_the_bucket_fails(history: History, 
     assert str((await verify(history.access)).violations[0]) in ran.stderr
 
 
+ODD_LISTING = """<ListBucketResult><Contents>
+<Key>logs//README</Key><Size>0</Size><LastModified>2026-01-01T00:00:00Z</LastModified>
+</Contents></ListBucketResult>"""
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "advice"),
+    [
+        (413, "<html>", "HTTP 413.*body limit"),
+        (301, "<Error><Code>PermanentRedirect</Code></Error>", "redirects"),
+        (400, "<Error><Code>XAmzContentSHA256Mismatch</Code></Error>", "changes uploads"),
+        (501, "<Error><Code>NotImplemented</Code></Error>", "If-None-Match"),
+        (200, ODD_LISTING, "Rename that object"),
+    ],
+)
+async def test_a_buckets_response_is_not_reported_as_a_timeout(
+    s3: S3, monkeypatch: pytest.MonkeyPatch, status: int, body: str, advice: str
+) -> None:
+    monkeypatch.setattr(archive, "MAX_RETRIES", 0)
+    s3.fault = lambda _: Response(body, status)
+    with pytest.raises(StorageError, match=advice):
+        await archive.open_storage(s3.url)
+
+
 async def test_an_object_is_never_replaced(s3: S3) -> None:
     s3.objects.put("acme/part/file", b"first")
     with pytest.raises(StorageError, match="differs"):

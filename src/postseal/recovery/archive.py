@@ -67,6 +67,8 @@ MAX_RETRIES = 4
 OBJECT_CODES = re.compile(r"AccessDenied|InvalidObjectState|KMS\.(?!Throttling)")
 """The lasting S3 errors that can affect a single object."""
 S3_ADVICE = {
+    "NotImplemented": "Use a storage that supports If-None-Match and SHA-256 checksums in uploads.",
+    "XAmzContentSHA256Mismatch": "Check that the storage has SHA-256 checksums, and that no proxy changes uploads.",
     "InvalidObjectState": "Restore the object from its storage class.",
     "KMS.ThrottlingException": "Repeat the command later.",
     "RequestTimeTooSkewed": "Correct this machine's clock.",
@@ -216,9 +218,17 @@ def _explain(message: str) -> str:
     """Return the cause and the fix for an error message of the library."""
     if status := re.search(r"status code: (429|50[0234])", message):
         return f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
-    if code := re.search(r"<Code>((?:KMS\.)?[A-Za-z]{1,40})</Code>", message):
+    if code := re.search(r"<Code>((?:KMS\.)?[A-Za-z]{1,40}|XAmzContentSHA256Mismatch)</Code>", message):
         default = "Check the bucket, its permissions and free space, the credentials and AWS_REGION."
         return f"{code[1]}. {S3_ADVICE.get(code[1], default)}"
+    if status := re.search(r"status code: (\d{3})", message):
+        return (
+            f"HTTP {status[1]}. Check AWS_ENDPOINT_URL, and the rules and body limit of any proxy before the storage."
+        )
+    if "Received redirect" in message:
+        return "the storage redirects the request. Check AWS_REGION and AWS_ENDPOINT_URL."
+    if "invalid path" in message:
+        return "an object's key contains `//`, `/./`, `/../` or a control character. Rename that object."
     return (
         "no usable response in time. Check the network, the certificate, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, "
         "AWS_REGION and AWS_ENDPOINT_URL. An http:// endpoint needs AWS_ALLOW_HTTP=true."
