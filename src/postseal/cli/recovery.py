@@ -403,9 +403,7 @@ def migrate(
         )
         advice.append("Open connections keep their access. After a leak, follow docs/runbooks/compromised-key.md.")
     if is_key_adopted:
-        say(
-            f"warning: no key was generated, because {key_file} exists. After a leak, move the file away and try again."
-        )
+        say(f"warning: no key was generated, because {key_file} exists. If it has leaked, move it away and repeat.")
     if new_deployment_key:
         advice.append(
             f"The deployment key is now {key_file}. Copy it to the other machines, restart every postseal process, "

@@ -31,7 +31,7 @@ MAX_SIGNATURES = 32
 KEY_BYTES = 32
 RESTORE_KEY = (
     "Copy the current key from a machine where postseal works, or from a backup. "
-    "If every copy is lost, run `postseal migrate --new-deployment-key`, "
+    "If that key was stolen, or every copy is lost, run `postseal migrate --new-deployment-key`, "
     "then `postseal destination rotate-secret` for each push destination "
     "and `postseal webhook rotate-secret` for each webhook. Give the receivers their new secrets."
 )
