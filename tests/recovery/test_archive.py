@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
 from pathlib import Path
@@ -161,13 +161,7 @@ async def test_a_failed_write_or_a_late_hold_removes_nothing(history: History, m
     assert not await history.violations()
 
 
-@pytest.mark.parametrize(
-    "lock",
-    [
-        "pg_advisory_lock(hashtext('acme'), 1)",
-        "FROM streams WHERE tenant = 'acme' FOR UPDATE",
-    ],
-)
+@pytest.mark.parametrize("lock", ["tenant", "rows"])
 async def test_a_locked_tenant_does_not_end_the_run(
     history: History, monkeypatch: pytest.MonkeyPatch, lock: str
 ) -> None:
@@ -180,8 +174,9 @@ async def test_a_locked_tenant_does_not_end_the_run(
     history.device = enrol(history.access, tenant="umbra")
     await history.send([history.device.envelope(n) for n in (1, 2)])
     history.execute(AGE + SWEEP)
-    with as_owner(history.access) as owner, owner.transaction():
-        owner.execute(f"SELECT {lock}".encode())
+    async with open_cell(history.access, "acme" if lock == "tenant" else "other") as cell, cell.transaction():
+        if lock == "rows":
+            await cell.query("SELECT FROM streams WHERE tenant = 'acme' FOR UPDATE")
         totals = await history.archive()
     assert (totals.locked, totals.identities) == (["acme"], 1)
     assert not await history.violations()
@@ -261,19 +256,36 @@ async def test_an_applications_advisory_lock_does_not_block_a_tenants_maintenanc
                     pass
 
 
-async def test_a_command_keeps_its_locks_after_its_login_is_dropped(
+async def test_an_application_cannot_copy_or_forge_a_tenants_lock(
+    access: Access, application_login: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cells, "TENANT_WAIT_S", 0.0)
+    with as_owner(access) as owner:
+        owner.execute("RESET ROLE; GRANT EXECUTE ON FUNCTION pg_advisory_lock(integer, integer) TO PUBLIC")
+    async with open_cell(access, "acme") as cell:
+        [proof] = await cell.query("SELECT objid FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
+    with psycopg.connect(application_login, autocommit=True) as application:
+        application.execute("SELECT pg_advisory_lock(hashtext('acme'), %s::integer)", proof)
+        async with open_cell(access, "acme"):
+            with pytest.raises(psycopg.errors.InsufficientPrivilege):
+                application.execute("SELECT lock_secret FROM postseal.schema_migrations")
+
+
+async def test_a_command_keeps_its_locks_after_its_login_is_demoted_or_dropped(
     access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A secrets manager drops a temporary login, but does not end its sessions."""
+    """The session goes on. Regression: a deletion committed after another command had aborted it."""
     monkeypatch.setattr(cells, "TENANT_WAIT_S", 0.0)
     with psycopg.connect(access.owner, autocommit=True) as owner:
         owner.execute("CREATE ROLE leased LOGIN SUPERUSER PASSWORD 'x'")
-        with psycopg.connect(access.owner, user="leased", password="x", autocommit=True) as command:
-            command.execute("SELECT pg_advisory_lock(hashtext('acme'), 1), pg_advisory_lock(%s)", [ADVISORY_LOCK])
-            owner.execute("DROP ROLE leased")
-            with pytest.raises(cells.TenantLocked):
-                async with open_cell(access, "acme"):
-                    pass
+        owner.execute("GRANT EXECUTE ON FUNCTION pg_advisory_lock(bigint) TO PUBLIC")
+        async with open_cell(replace(access, owner=f"{access.owner} user=leased password=x"), "acme") as command:
+            await command.query("SELECT pg_advisory_lock(%(key)s)", key=ADVISORY_LOCK)
+            for change in ("ALTER ROLE leased NOSUPERUSER", "DROP ROLE leased"):
+                owner.execute(change)
+                with pytest.raises(cells.TenantLocked, match=rf"backend\({command.connection.info.backend_pid}\)"):
+                    async with open_cell(access, "acme"):
+                        pass
             assert owner.execute(IS_MIGRATING, [ADVISORY_LOCK]).fetchone() == (True,)
 
 

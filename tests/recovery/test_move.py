@@ -772,30 +772,3 @@ async def test_a_copy_whose_activation_was_undone_is_activated_only_on_request(
     assert cells.active() == []
     await replace(cells, is_source_outdated=True).move()
     assert cells.active() == [cells.target]
-
-
-@pytest.mark.parametrize("step", ["paused", "copied", "switched", "activated"])
-async def test_a_move_commits_nothing_after_its_login_loses_the_owner_role(cells: Cells, step: str) -> None:
-    """Other commands ignore the lock of such a login, so a second move could replace the only copy."""
-    login, before = f"leased_{uuid4().hex}", rows_of(cells.source)
-    source, target = (
-        replace(each, owner=f"{each.owner} user={login} password=x") for each in (cells.source, cells.target)
-    )
-    steps: list[str] = []
-
-    def revoke(done: str) -> None:
-        steps.append(done)
-        if done == step:
-            execute(cells.source, f"REVOKE postseal_owner FROM {login}")
-
-    execute(cells.source, f"CREATE ROLE {login} LOGIN PASSWORD 'x' IN ROLE postseal_owner")
-    try:
-        for each in (cells.source, cells.target):
-            execute(each, "GRANT EXECUTE ON FUNCTION pg_try_advisory_lock(integer, integer) TO postseal_owner")
-        with pytest.raises(AdminError, match="has lost the role"):
-            await replace(cells, source=source, target=target).move(revoke)
-    finally:
-        execute(cells.source, f"DROP ROLE {login}")
-    assert steps[-1] == step
-    await cells.move()
-    assert (cells.active(), rows_of(cells.target)) == ([cells.target], before)

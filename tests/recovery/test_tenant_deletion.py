@@ -230,3 +230,15 @@ async def test_only_a_copy_in_a_move_is_deleted_in_spite_of_its_legal_holds(cell
     assert "Cell 1 may have the tenant's data" in deleted.stderr
     assert rows_of(cells.source).keys() == {"tenants"}
     assert execute(cells.source, "SELECT FROM platform_audit_events WHERE detail ? 'holds'") == 1
+
+
+async def test_a_tenant_that_was_resumed_by_hand_is_not_deleted(copy: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def resume_meanwhile(_cell: object) -> None:
+        execute(copy, "DELETE FROM fences")
+
+    monkeypatch.setattr(fences, "drain", resume_meanwhile)
+    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
+    before = rows_of(copy)
+    with pytest.raises(AdminError, match="has changed"):
+        await delete(copy)
+    assert rows_of(copy)["payloads"] == before["payloads"]

@@ -5,6 +5,7 @@ are unique across cells, and a backup includes the number.
 """
 
 import asyncio
+import hmac
 import secrets
 import time
 from collections import Counter
@@ -87,15 +88,10 @@ class Cell:
 
     @asynccontextmanager
     async def transaction(self, begin: LiteralString = BEGIN) -> AsyncGenerator[None]:
-        """Commit the block, or raise Unavailable or AdminError. After any exception, the session must end."""
+        """Commit the block, or raise Unavailable. After any exception, the session must end."""
         with CommitWitness(self.connection) as witness:
             await self.connection.execute(begin)
             yield
-            if not await self.query(IS_LOCK_VALID, owner=f"{self.prefix}_owner"):
-                raise conflict(
-                    f"This login has lost the role {self.prefix}_owner, so its last step was rolled back. "
-                    "The tenant may be paused. Repeat the command with a login that has the role."
-                )
             with reporting_slow_commit():
                 witness.require_commit((await self.connection.execute("COMMIT")).statusmessage)
 
@@ -113,7 +109,7 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
         if await (await connection.execute("SELECT pg_backend_pid()")).fetchone() != (connection.info.backend_pid,):
             raise conflict("A connection pooler cannot hold this command's lock. Connect to PostgreSQL directly.")
         await connection.execute(allow_long_work(LOCK_WAIT_MS, is_local=False))
-        await _lock_tenant(connection, tenant, f"{access.prefix}_owner")
+        await _lock_tenant(connection, tenant)
         await connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
         [[last_id]] = await (await connection.execute("SELECT last_value FROM stream_ids")).fetchall()
         heartbeat = asyncio.create_task(_send_heartbeats(connection))
@@ -132,35 +128,46 @@ async def _send_heartbeats(connection: Connection) -> None:
                 await connection.execute("")
 
 
-# Any login could take a fixed advisory lock and so block the command. Instead each session locks (tenant, a random
-# number), then looks for other members of the owner role with a lock on that tenant. The later session sees the other.
-# A session outlives its dropped login, and then has no `usename`. Such a session counts too.
-ANNOUNCE: LiteralString = "SELECT pg_try_advisory_lock(hashtext(%(tenant)s), %(own)s::integer)"
+READ_PROOF_INPUTS: LiteralString = """
+SELECT uuid_send(lock_secret), usesysid, pid FROM schema_migrations, pg_stat_activity
+WHERE version = 1 AND pid = pg_backend_pid()
+"""
+ANNOUNCE: LiteralString = "SELECT pg_try_advisory_lock(hashtext(%(tenant)s), %(proof)s::integer)"
 FIND_OTHER_SESSIONS: LiteralString = """
-SELECT FROM pg_locks l JOIN pg_stat_activity a USING (pid)
+SELECT a.usesysid, pid, l.objid FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext(%(tenant)s)::oid
   AND a.datname = current_database() AND pid <> pg_backend_pid()
-  AND (a.usename IS NULL OR pg_has_role(a.usesysid, %(owner)s, 'MEMBER'))
-"""
-# A session keeps the privileges of SET ROLE after its login has lost that role. Other commands then ignore its lock.
-IS_LOCK_VALID: LiteralString = """
-SELECT 1 FROM pg_stat_get_activity(pg_backend_pid()) a LEFT JOIN pg_roles login ON login.oid = a.usesysid
-WHERE login.oid IS NULL OR pg_has_role(login.oid, %(owner)s, 'MEMBER')
 """
 
 
-async def _lock_tenant(connection: Connection, tenant: str, owner: str) -> None:
+async def _lock_tenant(connection: Connection, tenant: str) -> None:
+    """Wait until no other command has opened the tenant. Raises TenantLocked.
+
+    Any login could take a fixed advisory lock and so block the command. Instead each session locks (tenant, proof),
+    then looks for other sessions with a valid proof. Of two sessions, the later one sees the earlier one.
+
+    A proof needs a secret that only the owner role may read. A check of the other login's roles would not do, because a
+    session keeps its privileges after its login has lost the owner role.
+    """
     deadline_s = time.monotonic() + TENANT_WAIT_S
     cursor = psycopg.AsyncClientCursor(connection)  # See `Cell.query`.
+    [(secret, own_login, own_pid)] = await (await cursor.execute(READ_PROOF_INPUTS)).fetchall()
+
+    def prove(login: int, pid: int) -> int:
+        return int.from_bytes(hmac.digest(secret, f"{tenant} {login} {pid}".encode(), "sha256")) % 2**31
+
+    values = {"tenant": tenant, "proof": prove(own_login, own_pid)}
     while True:
-        values = {"tenant": tenant, "owner": owner, "own": secrets.randbits(31)}
         is_announced = await (await cursor.execute(ANNOUNCE, values)).fetchone() == (True,)
-        if is_announced and not (await cursor.execute(FIND_OTHER_SESSIONS, values)).rowcount:
+        others = await (await cursor.execute(FIND_OTHER_SESSIONS, values)).fetchall()
+        holders = [pid for login, pid, proof in others if proof == prove(login, pid)]
+        if is_announced and not holders:
             return
         await connection.execute("SELECT pg_advisory_unlock_all()")
         if time.monotonic() > deadline_s:
-            problem = f"Another command is moving, archiving or deleting tenant {tenant}. Wait until it ends."
-            raise TenantLocked(Reason.CONFLICT, problem)
+            problem = f"Another command is moving, archiving or deleting tenant {tenant}."
+            advice = f"Wait, or end its session with pg_terminate_backend({holders[0]})." if holders else "Try again."
+            raise TenantLocked(Reason.CONFLICT, f"{problem} {advice}")
         await asyncio.sleep(secrets.randbelow(200) / 1000)  # Jitter, so that two sessions do not collide again.
 
 

@@ -55,11 +55,6 @@ DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
 END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
 FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
 VALID_LOGINS: LiteralString = "SELECT login, tenant FROM enqueue_logins WHERE login = pg_get_userbyid(role)"
-# A switch and an abort must not both succeed. The tenant's lock is not enough, because a login can lose the owner
-# role, and with it the lock, during a commit.
-LOCK_FENCE: LiteralString = """
-SELECT 1 FROM fences WHERE tenant = %(tenant)s AND state = %(state)s AND move IS NOT DISTINCT FROM %(move)s FOR UPDATE
-"""
 HOLDS: LiteralString = "SELECT hold FROM holds WHERE tenant = %(tenant)s"
 
 
@@ -67,6 +62,15 @@ async def read_fence(cell: Cell) -> Fence | None:
     """Return the tenant's fence in a cell."""
     rows = await cell.query("SELECT state, move, peer FROM fences WHERE tenant = %(tenant)s")
     return Fence(*rows[0]) if rows else None
+
+
+async def require_fence(cell: Cell, fence: Fence) -> None:
+    """Lock the fence before a step that cannot be undone. Raises AdminError if the fence has changed.
+
+    The tenant's lock keeps other commands out, but not an administrator who edits `fences` by hand.
+    """
+    if await cell.query("SELECT state, move, peer FROM fences WHERE tenant = %(tenant)s FOR UPDATE") != [fence]:
+        raise conflict(FENCE_CHANGED)
 
 
 async def set_fence(cell: Cell, account: str, fence: Fence, **detail: object) -> None:
@@ -107,8 +111,7 @@ async def resume(source: Cell, account: str) -> None:
             "After the switch, the target must be running. If the target is lost, name a new cell with its number."
         )
     async with source.transaction():
-        if not await source.query(LOCK_FENCE, state=fence.state, move=fence.move):
-            raise conflict(FENCE_CHANGED)
+        await require_fence(source, fence)
         await source.query(DELETE_FENCE)
         await audit_fence(source, account, fence._replace(state="aborted"))
 
@@ -152,6 +155,7 @@ async def delete_tenant(
     await refuse_legal_hold()  # A transaction that missed the fence may have placed one.
     await cell.query(END_SESSIONS)  # Every sign-in deletes the expired sessions, and must not wait for our locks.
     async with cell.transaction():
+        await require_fence(cell, fence or deleting)
         # The name of a void login may now belong to another role, which the operator must not drop.
         logins = await cell.query(VALID_LOGINS)
         holds = sorted(hold for (hold,) in await cell.query(HOLDS))

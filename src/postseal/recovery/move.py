@@ -37,7 +37,6 @@ from postseal.recovery.fences import (
     FIND_TENANT,
     HAS_DATA,
     HOLDS,
-    LOCK_FENCE,
     STILL_PAUSED,
     VALID_LOGINS,
     Fence,
@@ -49,6 +48,7 @@ from postseal.recovery.fences import (
     list_tables,
     read_batches,
     read_fence,
+    require_fence,
     resume,
     set_fence,
 )
@@ -98,15 +98,7 @@ class Move:
             await self._switch_to(copy)
         has_switched = await self._has_switched()
         if not has_switched:
-            if self.is_source_outdated:
-                raise conflict(f"Cell {target.number} has no copy that can replace the rows here. Check --to.")
-            await _check_cells(source, target)
-            if not self.is_forced:
-                await _check_history(source, target)
-            await _check_columns(source, target)
-            await _check_logins(source, target)
-            await _check_credentials(source, target)
-            await self._check_keys()
+            await self._check_start()
             await self._undo_switch()
             for cell in (source, target):  # A standby that stalls may be disconnected by the time the copy ends.
                 await wait_for_standbys(cell, self.on_warning)
@@ -123,10 +115,12 @@ class Move:
             await wait_for_standbys(target, self.on_warning)
 
         is_arriving = await read_fence(target) == ("arriving", move, source.number)
+        if not (has_switched or is_arriving):
+            raise conflict(FENCE_CHANGED)
         # A repeated command writes in both cells again, because the earlier commits may not have reached a standby.
         async with source.transaction():
-            if not (has_switched or (is_arriving and await source.query(LOCK_FENCE, state="leaving", move=move))):
-                raise conflict(FENCE_CHANGED)
+            if not has_switched:
+                await require_fence(source, Fence("leaving", move, target.number))
             await set_fence(source, self.account, Fence("moved", move, target.number))
         self.on_step("switched")
         await wait_for_standbys(source, self.on_warning)
@@ -163,12 +157,24 @@ class Move:
             self.on_step("resumed")
         if copy and copy.state == "arriving" and await self._is_same_tenant():
             async with target.transaction():
-                if not await target.query(LOCK_FENCE, state="arriving", move=copy.move):
-                    raise conflict(FENCE_CHANGED)
+                await require_fence(target, copy)
                 await delete_rows(target, keep=KEPT_TABLES)
                 await set_fence(target, self.account, Fence("moved", uuid4(), source.number))
             self.on_step("discarded")
         return True
+
+    async def _check_start(self) -> None:
+        """Raise AdminError before the pause if the target cannot take a new copy."""
+        source, target = self.source, self.target
+        if self.is_source_outdated:
+            raise conflict(f"Cell {target.number} has no copy that can replace the rows here. Check --to.")
+        await _check_cells(source, target)
+        if not self.is_forced:
+            await _check_history(source, target)
+        await _check_columns(source, target)
+        await _check_logins(source, target)
+        await _check_credentials(source, target)
+        await self._check_keys()
 
     async def _pause(self, move: UUID, *, is_active: bool) -> None:
         """Fence the source and wait for older transactions. If one stays open, an active tenant remains active."""

@@ -15,11 +15,13 @@
 GRANT USAGE ON SCHEMA postseal TO {prefix}_admin, {prefix}_delivery, {prefix}_enqueue, {prefix}_ingest, {prefix}_sweep;
 
 CREATE TABLE schema_migrations (
-    version    integer PRIMARY KEY,
-    name       text NOT NULL,
-    applied_at timestamptz NOT NULL DEFAULT clock_timestamp()
+    version     integer PRIMARY KEY,
+    name        text NOT NULL,
+    applied_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- The first row's secret authenticates the locks of recovery/cells.py. It is here because backups omit this table.
+    lock_secret uuid NOT NULL DEFAULT gen_random_uuid()
 );
-GRANT SELECT ON schema_migrations
+GRANT SELECT (version, name, applied_at) ON schema_migrations
     TO {prefix}_admin, {prefix}_delivery, {prefix}_enqueue, {prefix}_ingest, {prefix}_sweep;
 
 
