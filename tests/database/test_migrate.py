@@ -612,3 +612,14 @@ def test_only_the_first_migration_lets_the_service_connect_to_a_closed_database(
     empty.migrate()
     with pytest.raises(StartupError, match="Grant CONNECT"):
         empty.check()
+
+
+def test_the_lock_of_a_login_that_must_switch_to_the_owner_counts_as_a_migration(empty: Access):
+    login = empty.prefix
+    empty.migrate()
+    with as_owner(empty) as superuser:
+        superuser.execute(f"CREATE ROLE {login} LOGIN NOINHERIT PASSWORD 'x' IN ROLE {login}_owner".encode())
+        superuser.execute("GRANT EXECUTE ON FUNCTION pg_advisory_lock(bigint) TO PUBLIC")
+        with psycopg.connect(empty.owner, user=login, password="x") as other:
+            other.execute("SELECT pg_advisory_lock(%s)", [module.ADVISORY_LOCK])
+            assert superuser.execute(module.IS_MIGRATING, [module.ADVISORY_LOCK]).fetchone() == (True,)

@@ -275,7 +275,10 @@ def _execute(connection: psycopg.Connection, statement: LiteralString, *identifi
 # Whether the advisory lock's holder is a migration, or NULL if there is no holder. Any login can take an advisory lock,
 # but only a login that may create schemas can be migrating. So can a session whose login has since been dropped.
 IS_MIGRATING: LiteralString = """
-SELECT bool_or(a.usename IS NULL OR has_database_privilege(a.usesysid, a.datid, 'CREATE'))
+SELECT bool_or(a.usename IS NULL OR EXISTS (
+    SELECT FROM pg_roles r
+    WHERE pg_has_role(a.usesysid, r.oid, 'MEMBER') AND has_database_privilege(r.oid, a.datid, 'CREATE')
+))
 FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.classid = 0 AND l.objid = %s
   AND l.database = a.datid AND a.datname = current_database()
