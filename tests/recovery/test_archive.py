@@ -289,8 +289,18 @@ async def test_a_command_keeps_its_locks_after_its_login_is_demoted_or_dropped(
             assert owner.execute(IS_MIGRATING, [ADVISORY_LOCK]).fetchone() == (True,)
 
 
+async def test_a_waiting_command_does_not_reveal_its_proof(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cells, "TENANT_WAIT_S", 0.0)
+    async with open_cell(access, "acme"):
+        monkeypatch.setattr(cells, "ANNOUNCE", "SELECT 1 / 0")
+        with pytest.raises(cells.TenantLocked):
+            async with open_cell(access, "acme"):
+                pass
+
+
 async def test_sessions_that_open_a_tenant_at_once_take_turns(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cells, "TENANT_WAIT_S", 300.0)
+    monkeypatch.setattr(cells, "ANNOUNCE", f"{cells.ANNOUNCE} FROM pg_sleep(0.05)")  # This widens the race.
     inside: list[cells.Cell] = []
 
     async def visit() -> int:

@@ -146,8 +146,8 @@ async def _lock_tenant(connection: Connection, tenant: str) -> None:
     Any login could take a fixed advisory lock and so block the command. Instead each session locks (tenant, proof),
     then looks for other sessions with a valid proof. Of two sessions, the later one sees the earlier one.
 
-    A proof needs a secret that only the owner role may read. A check of the other login's roles would not do, because a
-    session keeps its privileges after its login has lost the owner role.
+    A proof needs a secret that applications and the service cannot read. Checking the other login's roles would not do,
+    because a session keeps its privileges after its login has lost the owner role.
     """
     deadline_s = time.monotonic() + TENANT_WAIT_S
     cursor = psycopg.AsyncClientCursor(connection)  # See `Cell.query`.
@@ -156,17 +156,22 @@ async def _lock_tenant(connection: Connection, tenant: str) -> None:
     def prove(login: int, pid: int) -> int:
         return int.from_bytes(hmac.digest(secret, f"{tenant} {login} {pid}".encode(), "sha256")) % 2**31
 
-    values = {"tenant": tenant, "proof": prove(own_login, own_pid)}
+    async def find_holders() -> list[int]:
+        others = await cursor.execute(FIND_OTHER_SESSIONS, {"tenant": tenant})
+        return [pid async for login, pid, proof in others if proof == prove(login, pid)]
+
     while True:
-        is_announced = await (await cursor.execute(ANNOUNCE, values)).fetchone() == (True,)
-        others = await (await cursor.execute(FIND_OTHER_SESSIONS, values)).fetchall()
-        holders = [pid for login, pid, proof in others if proof == prove(login, pid)]
-        if is_announced and not holders:
-            return
-        await connection.execute("SELECT pg_advisory_unlock_all()")
+        # A waiting session does not show its proof, because any login could take that lock between two attempts.
+        if not (holders := await find_holders()):
+            await cursor.execute(ANNOUNCE, {"tenant": tenant, "proof": prove(own_login, own_pid)})
+            if await cursor.fetchone() == (True,) and not (holders := await find_holders()):
+                return
+            await connection.execute("SELECT pg_advisory_unlock_all()")
         if time.monotonic() > deadline_s:
             problem = f"Another command is moving, archiving or deleting tenant {tenant}."
-            advice = f"Wait, or end its session with pg_terminate_backend({holders[0]})." if holders else "Try again."
+            advice = "Try again."
+            if holders:
+                advice = f"Wait, or ask a database administrator to run pg_terminate_backend({holders[0]})."
             raise TenantLocked(Reason.CONFLICT, f"{problem} {advice}")
         await asyncio.sleep(secrets.randbelow(200) / 1000)  # Jitter, so that two sessions do not collide again.
 

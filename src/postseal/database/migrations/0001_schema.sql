@@ -18,7 +18,7 @@ CREATE TABLE schema_migrations (
     version     integer PRIMARY KEY,
     name        text NOT NULL,
     applied_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
-    -- The first row's secret authenticates the locks of recovery/cells.py. It is here because backups omit this table.
+    -- The first row's secret authenticates the locks of recovery/cells.py. `postseal backup` omits this table.
     lock_secret uuid NOT NULL DEFAULT gen_random_uuid()
 );
 GRANT SELECT (version, name, applied_at) ON schema_migrations
