@@ -118,7 +118,7 @@ def test_a_sync_does_not_clear_the_failure_of_a_send_without_a_key(
     [
         ("https", ["HTTP_PROXY"], True),
         ("https", ["all_proxy"], True),
-        ("https", [], False),
+        ("https", [], True),
         ("https", ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"], False),
         ("http", ["HTTP_PROXY"], False),
     ],

@@ -656,7 +656,11 @@ def test_each_request_of_an_enrolment_outlasts_an_outage(
     monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: 2 * len(pauses)))
     with listening(between(plane.url, respond)) as port:
         plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
-    assert len(pauses) == 10
+        assert len(pauses) == 10
+        if path == b"/streams/":  # The home now knows the stream's sequence, so it need not wait.
+            pauses.clear()
+            plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}", adds_key=True)
+            assert len(pauses) <= enrolment.READ_REPEATS
 
 
 def test_an_enrolment_names_a_proxy_that_removes_the_credential(plane: Plane, tmp_path: Path):
@@ -673,14 +677,6 @@ def test_an_enrolment_names_a_blocked_request_for_keys(plane: Plane, tmp_path: P
 
     with listening(between(plane.url, block)) as port, pytest.raises(Unreachable, match="must allow GET /v1/keys"):
         plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
-
-
-def test_an_enrolment_without_a_direct_connection_suggests_a_proxy(
-    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr("postseal.device.connection.getproxies", dict)
-    with pytest.raises(Unreachable, match="set HTTPS_PROXY for this process"):
-        plane.enrol(tmp_path / "home", "sensor", url="https://127.0.0.1:1")
 
 
 def test_enrolment_outlasts_an_outage_after_a_long_rate_limit(

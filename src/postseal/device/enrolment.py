@@ -528,7 +528,7 @@ def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) 
             continue
         path = f"/v1/projects/{project}/streams/{device}"
         try:
-            sequences[project] = _repeat_read(partial(read, path, project))
+            sequences[project] = _repeat_read(partial(read, path, project), is_required=project not in sequences)
         except Unreachable as error:
             problem = f"the stream of project {project} cannot be read: {error.problem}"
             if project not in sequences:
@@ -539,8 +539,11 @@ def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) 
     return sequences
 
 
-def _repeat_read(read: Callable[[], T]) -> T:
-    """Repeat a failed read. An enrolment needs one for each project, so some fail on an unreliable link."""
+def _repeat_read(read: Callable[[], T], *, is_required: bool = True) -> T:
+    """Repeat a failed read. An enrolment needs one for each project, so some fail on an unreliable link.
+
+    A required read also outlasts an outage. The service has registered the device's name, so a new home cannot use it.
+    """
     backoff, started_s, failures = Backoff(), time.monotonic(), 0
     while True:
         try:
@@ -548,8 +551,8 @@ def _repeat_read(read: Callable[[], T]) -> T:
         except Unreachable as error:
             failures, pause_s = failures + 1, backoff.pause_s(error.retry_after_s)
             limit_s = READ_REPEATS_S if failures <= READ_REPEATS else 0.0
-            if not isinstance(error, ForeignResponse) or is_outage(error.status):
-                limit_s = max(limit_s, OUTAGE_WAIT_S)  # The name is taken now, and a new home could not get it back.
+            if is_required and (not isinstance(error, ForeignResponse) or is_outage(error.status)):
+                limit_s = max(limit_s, OUTAGE_WAIT_S)
             if time.monotonic() + pause_s >= started_s + limit_s:
                 raise
         time.sleep(pause_s)
