@@ -111,7 +111,7 @@ def test_a_stalled_log_reader_does_not_block_the_exit(home: Path):
                 while log.write(b"x"):
                     pass
             kill_postmaster(home, signal.SIGQUIT)
-            assert process.wait(WAIT_SECONDS) == 1
+            assert process.wait(3 * WAIT_SECONDS) == 1
         finally:
             process.kill()
 

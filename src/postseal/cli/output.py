@@ -23,7 +23,7 @@ from postseal.errors import (
 
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
-STALLED_READER_S = 5.0
+STALLED_READER_S = 2.0
 TRY_AGAIN = "Try again"
 PUBLIC_IDS = ("command", "delivery", "broadcast", "credentialId", "keyid", "idempotencyKey")
 SECRET_LOST = "its secret cannot be shown again. Revoke or replace the secret"  # noqa: S105 - a message

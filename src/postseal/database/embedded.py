@@ -738,9 +738,8 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
             if not server_lives(home):
                 output = home.log_file.read_bytes()[log_offset:].decode(errors="replace")
                 problem = f"PostgreSQL did not start: {last_error(output)} (see {home.log_file})"
-                if (
-                    SPACE_ADVICE not in problem and not shutil.disk_usage(home.log_file).free
-                ):  # The error is not logged.
+                # A full disk keeps PostgreSQL from logging the error.
+                if SPACE_ADVICE not in problem and not shutil.disk_usage(home.log_file).free:
                     raise StartupError(f"{problem}. {SPACE_ADVICE}")
                 raise StartupError(f"{problem}. {RECOVERY_ADVICE}" if is_recovery else problem)
             limit = RECOVERY_SECONDS if answer == pq.Ping.REJECT else START_SECONDS
