@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -556,3 +557,17 @@ def test_a_suspension_between_two_claims_is_no_missing_receiver(
     pass_time(home, monkeypatch, running_s=0, wall_s=86_400)
     device.sync()
     assert problems(device) == {}
+
+
+def test_a_waiting_receiver_names_the_process_that_receives(device: Device):
+    """After a deployment, a receiver of the old release kept taking the commands."""
+    program = (
+        "import sys; from postseal.device.home import Home\nwith Home(sys.argv[1]).lock('receiving'): input('ready\\n')"
+    )
+    command = [sys.executable, "-c", program, device._home.root]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as old:
+        assert old.stdout
+        assert old.stdout.readline() == b"ready\n"
+        with pytest.raises(Busy, match=f"process {old.pid}, or stop it"), device._home.lock("receiving", timeout_s=0):
+            pass
+        old.communicate(b"\n")

@@ -376,6 +376,8 @@ class Home:
             if not isinstance(error, TimeoutError):
                 return file_error(self.root, "written", error)
             advice = "Try again later. If this persists, stop the application that uses this device."
+            if lock.holder_pid:
+                advice = f"Wait for process {lock.holder_pid}, or stop it if it is left over from an earlier run."
             busy = Busy(f"another process or thread of this device is still {activity}", advice=advice)
             may_hang = activity != "syncing" or _is_idle(self.progress)
             return self._explain_holder(lock, activity, may_hang=may_hang) or busy
