@@ -501,7 +501,10 @@ MESSAGES = {
     BlockerKind.PAYLOAD: "payloads in project {place} that it signed are kept until {until}",
     BlockerKind.GAPS: "its stream in project {place} has gaps (see `postseal stream show`)",
     BlockerKind.ON_HOLD: "its tenant has a legal hold (see `postseal hold list`)",
-    BlockerKind.ENVELOPE: "envelopes for {place} that it signed are kept (see `postseal retention show`)",
+    BlockerKind.ENVELOPE: (
+        "envelopes for {place} that it signed are kept (see `postseal retention show`). "
+        "A pending delivery is kept until it ends (see `postseal delivery list --state pending`)"
+    ),
 }
 READ_USES: LiteralString = """
 SELECT u.keyid, s.project, u.last_at, u.kept_until, s.above <> '' AND NOT s.retired
@@ -531,10 +534,11 @@ CROSS JOIN LATERAL (
 WHERE d.tenant = %(tenant)s AND first.keyid = %(keyid)s
 ORDER BY d.project, d.destination LIMIT 20
 """
+# A device fetches the key set when it enrols or reports. Other requests change `last_seen_at`, but prove nothing.
 COUNT_ABSENT: LiteralString = """
 SELECT count(*) FROM (
-    SELECT device FROM presence WHERE tenant = %(tenant)s GROUP BY device HAVING max(last_seen_at) < %(since)s
-    EXCEPT SELECT device FROM devices WHERE tenant = %(tenant)s AND retired_at IS NOT NULL
+    SELECT device FROM devices WHERE tenant = %(tenant)s AND retired_at IS NULL AND created_at < %(since)s
+    EXCEPT SELECT device FROM presence WHERE tenant = %(tenant)s AND reported_at >= %(since)s
 ) AS absent
 """
 
@@ -562,8 +566,8 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
         [absent] = await operator.fetch(int, COUNT_ABSENT, since=key.changed_at)
         if absent:
             operator.warnings.add(
-                f"devices not seen since this key was replaced: {absent}. Without the key, they may receive no commands"
-                " until you enrol them again: see `postseal device list`, which can be a minute old"
+                f"devices without a report since this key was replaced: {absent}. Without the key, they may receive no"
+                " commands until you enrol them again: see `postseal device list`, which can be a minute old"
             )
     return check
 
