@@ -126,6 +126,12 @@ def test_a_busy_backend_of_a_killed_server_does_not_block_the_next_start(home: P
             assert query(server, "SELECT 1") == [(1,)]
 
 
+def test_only_the_directorys_own_postgres_processes_count_as_orphans(folder: Path, home: Path):
+    other = open_home(folder / "other")
+    with start(home), other.lock_file("server"):
+        assert embedded._find_orphans(other) == set()
+
+
 def test_the_error_for_a_moved_directory_warns_of_an_empty_database(folder: Path):
     paths, log, signals = Home(folder / "moved"), Log().logger, list[int]()
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))

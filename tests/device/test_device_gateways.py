@@ -17,6 +17,7 @@ from plane import Opened, Plane, set_url
 
 from postseal.delivery import pull
 from postseal.device import Device, Unreachable, background, claims, http
+from postseal.device.responses import foreign_response, is_filtered, is_outage
 from postseal.device.system import uptime_s
 from until import until
 
@@ -244,3 +245,9 @@ def test_short_polls_last_only_if_requests_are_throttled_again(
         for expected in ([], ["commands_delayed"]):
             device._workers.receiver.receive(print, wait_s=1, stop=threading.Event(), in_threads=True)
             assert [each.code for each in device.status().conditions] == expected
+
+
+def test_statuses_of_filters_and_outages_are_told_apart():
+    statuses = (200, 302, 403, 413, 429, 500, 503, 511, 520)
+    assert [each for each in statuses if is_filtered(foreign_response(each))] == [403, 413]
+    assert [each for each in statuses if is_outage(each)] == [500, 503, 520]
