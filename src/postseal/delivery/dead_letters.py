@@ -653,7 +653,8 @@ async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminErr
     elif found.state == "dead":
         if await operator.execute(FIND_ONE + _HAS_PAYLOAD, project=request.project, delivery=UUID(request.delivery)):
             return AdminError(Reason.CONFLICT, "the delivery's last attempt failed during this call: repeat the call")
-        return AdminError(Reason.CONFLICT, "the payload has expired: enqueue a new delivery, and dismiss this one")
+        advice = "enqueue the data with a new idempotency key, and dismiss this delivery"
+        return AdminError(Reason.CONFLICT, f"the payload has expired: {advice}")
     elif found.state == "pending":
         advice = "the delivery is pending: use `postseal delivery send-now`"
     else:

@@ -504,7 +504,8 @@ async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
     if found.state == "dead":
         raise AdminError(Reason.CONFLICT, "the delivery is dead: use `postseal dead-letter redrive`")
     if found.state != "pending":
-        raise AdminError(Reason.CONFLICT, f"the delivery is {found.state}: enqueue a new one to send the data again")
+        advice = "to send the data again, enqueue it with a new idempotency key"
+        raise AdminError(Reason.CONFLICT, f"the delivery is {found.state}: {advice}")
     if found.destination_disabled_at_ms is not None:
         raise AdminError(Reason.CONFLICT, f"destination {found.destination!r} is disabled: enable it first")
     span = pending.Span(found.stream, through=found.sequence, after=found.sequence - 1)

@@ -287,7 +287,8 @@ RULES: Final = (
             _about_devices("is blocked: `postseal device show` gives the reason", health.REPORTS_BLOCKED),
             # `health.UNRECOVERABLE` would take too long if the credentials of a whole fleet have expired.
             _about_devices(
-                "lacks a valid credential: `postseal device show` says if it recovers", health.WITHOUT_CREDENTIAL
+                "lacks a valid credential: it recovers at its next sync, unless `postseal device show` says locked_out",
+                health.WITHOUT_CREDENTIAL,
             ),
         ],
         delay_s=180,
