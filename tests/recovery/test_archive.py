@@ -356,10 +356,20 @@ async def test_slow_storage_does_not_look_like_a_frozen_command(
 
 async def test_the_unfinished_part_of_a_killed_run_is_removed(history: History) -> None:
     leftover = history.folder / "acme" / "20260101T000000Z-00000000.unfinished"
-    leftover.mkdir(parents=True)
+    leftover.mkdir(mode=0o700, parents=True)
+    (leftover / "identities.copy.gz").touch()
     history.execute(SWEEP)
     await history.archive()
     assert not leftover.exists()
+
+
+async def test_the_unfinished_part_of_a_live_run_is_kept(tmp_path: Path) -> None:
+    """Regression: a stalled run emptied its successor's part, and the successor then deleted the rows."""
+    storage = await archive.open_storage(str(tmp_path))
+    async with storage.create("acme", "20260101T000000Z-00000000") as live:
+        (live / "identities.copy.gz").touch()
+        async with storage.create("acme", "20260101T000000Z-00000001"):
+            assert (live / "identities.copy.gz").exists()
 
 
 async def test_verify_reads_the_files(history: History, capfd: pytest.CaptureFixture[str]) -> None:

@@ -31,6 +31,7 @@ from psycopg.errors import DataError, DeadlockDetected, LockNotAvailable
 
 from postseal.database import clock
 from postseal.database.access import Access
+from postseal.database.embedded import try_lock
 from postseal.database.migrate import migrations
 from postseal.database.pool import connect, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
@@ -96,8 +97,8 @@ class Folder:
         """Yield a folder for a part's synced files, then publish the part. The caller holds the tenant's lock."""
         folder = self._root / tenant
         folder.mkdir(mode=0o700, exist_ok=True)
-        for leftover in folder.glob(f"*Z-*{backup.UNFINISHED}"):  # of a killed run
-            shutil.rmtree(leftover, ignore_errors=True)
+        for leftover in folder.glob(f"*Z-*{backup.UNFINISHED}"):
+            _remove_if_abandoned(leftover)
         with backup.unfinished_folder(folder / part) as unfinished:
             yield unfinished
             unfinished.rename(folder / part)
@@ -112,6 +113,14 @@ class Folder:
     async def list_names(self, tenant: str) -> set[str]:
         """Return the names of the tenant's parts, and of anything else beside them."""
         return {each.name for each in (self._root / tenant).glob("*")}
+
+
+def _remove_if_abandoned(unfinished: Path) -> None:
+    """Remove a killed run's folder. This run may have stalled and lost the tenant's lock, so check the folder's too."""
+    with suppress(OSError), ExitStack() as stack:
+        stack.callback(os.close, lock := os.open(unfinished, os.O_RDONLY | os.O_DIRECTORY))
+        if try_lock(lock):
+            shutil.rmtree(unfinished)
 
 
 class Bucket:
