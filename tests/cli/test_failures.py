@@ -390,9 +390,9 @@ def test_a_move_does_not_silently_lose_libpq_variables(
         ("data_dir", "/old", "/new", "name different databases"),
         (
             "database_url",
-            "postgresql://db/d",
-            f"postgresql://u:{CANARY}@db:5432/d",
-            "from the database (host=db dbname=d)",
+            "postgresql://%2Fnone/d",
+            f"postgresql://u:{CANARY}@%2Fnone:5432/d",
+            "cannot reach the database",
         ),
     ],
 )

@@ -252,3 +252,16 @@ async def test_a_session_that_keeps_a_login_locked_is_named(access: Access, appl
             with pytest.raises(AdminError, match=advice):
                 await change(access, application.login)
     await disallow(access, application.login)
+
+
+@pytest.mark.anyio
+async def test_a_pause_waits_for_a_login_that_has_lost_the_enqueue_role(
+    access: Access, application: Application, monkeypatch: pytest.MonkeyPatch
+):
+    """Its old snapshot does not show the fence, so its intent would stay behind in the source."""
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
+    with application.connect() as connection:
+        connection.execute("SET ROLE postseal_enqueue")
+        execute(access, f'REVOKE postseal_enqueue FROM "{application.login}"')
+        async with open_cell(access, "acme") as cell:
+            assert f"session {connection.info.backend_pid} " in str(await fences.drain(cell))

@@ -1,10 +1,13 @@
 """Deleting a tenant, alone or during a move."""
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
+from subprocess import PIPE
 from typing import LiteralString
 
 import psycopg
@@ -242,3 +245,22 @@ async def test_a_tenant_that_was_resumed_by_hand_is_not_deleted(copy: Access, mo
     with pytest.raises(AdminError, match="has changed"):
         await delete(copy)
     assert rows_of(copy)["payloads"] == before["payloads"]
+
+
+async def test_deleting_old_rows_spares_a_tenant_that_has_returned_meanwhile(cells: Cells) -> None:
+    """Regression: the deletion waited for the move, and then deleted the only copy."""
+    execute(cells.source, "DELETE FROM holds WHERE tenant = 'acme'")
+    before = rows_of(cells.source)
+    await cells.move()
+    words = ["tenant", "delete", "acme", "--reason", "moved", "--database-url", cells.source.owner]
+    program = Path(sys.executable).with_name("postseal")
+    command = await asyncio.create_subprocess_exec(program, *words, stdin=PIPE, stderr=PIPE)
+    try:
+        assert command.stderr
+        question = await command.stderr.readuntil(b"[y/N]")
+        await cells.reverse().move()
+    finally:
+        _, error = await command.communicate(b"y\n")
+    assert rows_of(cells.source) == before
+    assert b"in state moved in the database (host=" in question
+    assert b"Nothing was deleted" in error

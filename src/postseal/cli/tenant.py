@@ -12,7 +12,7 @@ import psycopg
 from typer import BadParameter, Option, Typer
 
 from postseal.cli.command import Session, TenantName, command, describe_database
-from postseal.cli.output import confirm, output_errors, say
+from postseal.cli.output import TRY_AGAIN, confirm, database_errors, output_errors, say
 from postseal.database.access import Access
 from postseal.database.embedded import find_libpq_variables
 from postseal.errors import StartupError, Unavailable
@@ -154,12 +154,15 @@ def delete_tenant(
 ) -> None:
     """Delete a tenant and all its data. This includes its audit events, and cannot be undone."""
     from postseal.recovery import fences
-    from postseal.recovery.cells import open_cell
+    from postseal.recovery.cells import conflict, open_cell
     from postseal.registry.signing_keys import folder_of
 
-    async def run(access: Access) -> list[str]:
+    async def run(access: Access, fence: fences.Fence | None) -> list[str]:
         async with open_cell(access, tenant) as cell:
-            if (fence := await fences.read_fence(cell)) and not fence.is_deletion:
+            # During the question or the wait for the lock, a move can turn old rows into the only copy.
+            if await fences.read_fence(cell) != fence:
+                raise conflict(f"Nothing was deleted. {fences.FENCE_CHANGED}")
+            if fence and not fence.is_deletion:
                 say(f"Cell {fence.peer} may have the tenant's data, because of a move. Nothing is deleted there.")
             return await fences.delete_tenant(
                 cell, session.account, reason, is_forced=force, is_held_elsewhere=held_elsewhere
@@ -169,13 +172,16 @@ def delete_tenant(
         check_reason(reason)
     except ValueError as error:
         raise BadParameter(f"--reason: {error}") from None
+    with database_errors(TRY_AGAIN), session.access(as_owner=True) as access:
+        fence = run_until_signal(fences.peek_fence(access, tenant))
     if not yes:
+        state = f"Tenant {tenant} is in state {fence.state if fence else 'active'}"
         database = describe_database(session.settings)
-        confirm(f"Delete all data of tenant {tenant} from {database}, including unread events? {PERMANENT}")
+        confirm(f"{state} in {database}. Delete all its data there, including unread events? {PERMANENT}")
     # With --force, another cell may serve the tenant. Resuming it here would make it active in both cells.
     message = DELETION_INTERRUPTED if force else f"{DELETION_INTERRUPTED} {HOW_TO_KEEP}"
     with _reporting_pause(message), session.access(as_owner=True) as access:
-        logins = run_until_signal(run(access))
+        logins = run_until_signal(run(access, fence))
     if logins:
         say(f"Drop these database logins, unless another tenant or cell uses them: {', '.join(logins)}.")
     say(

@@ -7,15 +7,17 @@ so no cache, archive or key file of the old tenant can serve a new one.
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import LiteralString, NamedTuple
 from uuid import UUID
 
 from psycopg import sql
 from psycopg.rows import TupleRow
 
+from postseal.database.access import Access
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
-from postseal.recovery.cells import Cell, conflict
+from postseal.recovery.cells import Cell, conflict, open_cell
 from postseal.registry.operation import record_event
 from postseal.registry.retention import is_on_hold
 
@@ -62,6 +64,14 @@ async def read_fence(cell: Cell) -> Fence | None:
     """Return the tenant's fence in a cell."""
     rows = await cell.query("SELECT state, move, peer FROM fences WHERE tenant = %(tenant)s")
     return Fence(*rows[0]) if rows else None
+
+
+async def peek_fence(access: Access, tenant: str) -> Fence | None:
+    """Return a tenant's fence without waiting for a running move. Raises AdminError if the tenant does not exist."""
+    async with open_cell(access, "") as cell:
+        unlocked = replace(cell, tenant=tenant)
+        await find_tenant(unlocked)
+        return await read_fence(unlocked)
 
 
 async def require_fence(cell: Cell, fence: Fence) -> None:
@@ -164,9 +174,10 @@ async def delete_tenant(
     return sorted(login for login, tenant in logins if tenant == cell.tenant)
 
 
-# An open transaction counts in two cases:
+# An open transaction counts in three cases:
 # * It has written to `intents`. Its role does not show for which tenant, because the role may since have been
 #   disallowed, renamed or dropped.
+# * It belongs to a login of this tenant. A session can keep the enqueue role after its login has lost it.
 # * It belongs to the service, or to an application that does not serve only other tenants. An old snapshot does not
 #   show the fence, so the transaction counts even if it has not written yet.
 OPEN_TRANSACTIONS: LiteralString = """
@@ -176,6 +187,7 @@ WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = cur
   AND NOT pg_has_role(a.usesysid, current_user, 'MEMBER')
   AND (
       pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
+      OR a.usesysid IN (SELECT role::oid FROM enqueue_logins WHERE tenant = %(tenant)s)
       OR (
           EXISTS (
               SELECT FROM pg_roles r
