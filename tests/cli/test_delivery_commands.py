@@ -75,8 +75,27 @@ def test_a_confirmation_excludes_later_dead_letters(on_database: Cli, access: Ac
     assert on_database("dead-letter", "count").text == "3\n"
 
 
+def test_a_delivery_that_replaces_a_counted_one_needs_a_second_confirmation(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the count was the same, so the command cancelled a delivery that the operator had not seen."""
+    orders = new_recipient(access)
+    orders.publish(1)
+
+    def confirm(question: str) -> None:
+        if "New matches" in question:
+            raise SystemExit(1)
+        with as_owner(access) as owner:
+            owner.execute("DELETE FROM queue")
+        orders.publish(1)
+
+    monkeypatch.setattr("postseal.cli.operations.confirm", confirm)
+    assert on_database("delivery", "cancel", "--all").code == 1
+    assert on_database("delivery", "cancel", "--all", "--yes").text == "1 cancelled\n"
+
+
 @pytest.mark.parametrize("added", [0, 3])
-def test_only_a_count_that_has_grown_needs_a_second_confirmation(
+def test_only_a_change_of_the_matches_needs_a_second_confirmation(
     on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, added: int
 ):
     orders, questions = new_recipient(access), list[str]()

@@ -168,6 +168,19 @@ def test_a_count_that_has_grown_needs_a_second_confirmation(site: ConsoleSite, t
     assert "4 cancelled" in answer(visitor, path, second).text
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_an_intent_that_replaces_a_counted_one_needs_a_second_confirmation(
+    site: ConsoleSite, tenant: Tenant, *, is_replaced: bool
+):
+    insert_intent(site.access, tenant=tenant.name)
+    visitor, path = site.sign_in(), f"{tenant.base}operations/intents.cancel_all_intents"
+    question = visitor.get(path)
+    if is_replaced:
+        tenant.sql("DELETE FROM intents WHERE tenant = %s")
+        insert_intent(site.access, tenant=tenant.name)
+    assert ("New matches" if is_replaced else "1 cancelled") in answer(visitor, path, question).text
+
+
 def test_an_interrupted_bulk_change_says_that_it_is_partly_done(
     site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ):

@@ -440,10 +440,11 @@ def _prompt(
     operation: AnyOperation, request: Request, inputs: Document, run: Runner, *, is_local: bool
 ) -> Request | None:
     """Ask the operation's question, and end the command on a no. Return None if there is nothing to change."""
-    read, count = operation.preview, None
+    read, count, seen_ms = operation.preview, None, 0
     while True:
         preview = document_of(run(read, read.request_from(request)) if read else None)
-        question, count = operation.ask(inputs | preview, count, is_local=is_local)
+        question, count = operation.ask(inputs | preview, count, seen_ms, is_local=is_local)
+        seen_ms = preview.get("newestAtMs") or 0
         if count == 0:
             return None  # Rows that arrive after the count must not be changed without asking.
         if question:

@@ -55,7 +55,7 @@ BUTTONS: Final = {
 INITIAL: Final = "initial_"
 """The query parameter `days` makes the field `days` read-only. `initial_days` only sets its initial value."""
 CURSORS: Final = {"after", "before", "limit"}
-CONFIRMED: Final = re.compile(r"(?P<digest>[0-9a-f]{64})_(?P<count>[0-9]{0,18})_(?P<until_ms>[0-9]{0,18})")
+CONFIRMED: Final = re.compile(r"(?P<digest>[0-9a-f]{64})_(?P<count>[0-9]{0,18})_(?P<seen_ms>[0-9]{0,18})")
 
 _fields_of = cache(fields_of)
 
@@ -240,27 +240,29 @@ async def _read_answer(
 ) -> tuple[Request, Document]:
     """Return the request as far as it is confirmed, and the form's variables for a question that is still open.
 
-    The form returns the request's digest in `confirmed`, with the `count` and `untilMs` of the question's preview.
+    The form returns the request's digest in `confirmed`, with the count and the time of the question's preview.
     """
     if not operation.confirm:
         return request, {}
     digest = hashlib.sha256(msgspec.json.encode(request)).hexdigest()
     answer = CONFIRMED.fullmatch((visit.form or {}).get("confirmed", ""))
     answer = answer if answer and answer["digest"] == digest else None
-    if answer and answer["until_ms"] and "until_ms" in operation.fields:
-        request = operation.validate(msgspec.structs.replace(request, until_ms=int(answer["until_ms"])))
+    seen_ms = int(answer["seen_ms"] or 0) if answer else 0
+    if seen_ms and "until_ms" in operation.fields:
+        request = operation.validate(msgspec.structs.replace(request, until_ms=seen_ms))
     if answer and not answer["count"]:
         return request, {}
 
     read = operation.preview
     preview = document_of(await visit.run(read, read.request_from(request)) if read else None)
     confirmed = int(answer["count"]) if answer else None
-    question, count = operation.ask(arguments | preview, confirmed, is_local=visit.operator.is_local)
+    question, count = operation.ask(arguments | preview, confirmed, seen_ms, is_local=visit.operator.is_local)
     if not question:
         return request, {}
     if count == 0:
         return request, {"question": "Nothing matches these filters."}
-    return request, {"question": question, "confirmed": f"{digest}_{count or ''}_{preview.get('untilMs', '')}"}
+    shown_ms = preview.get("untilMs") or preview.get("newestAtMs")
+    return request, {"question": question, "confirmed": f"{digest}_{count or ''}_{shown_ms or ''}"}
 
 
 def _check_size(operation: AnyOperation, form: Mapping[str, str], max_payload_bytes: int) -> None:

@@ -10,7 +10,7 @@ from postseal.delivery import pending
 from postseal.delivery.pending import (
     CodeName,
     DestinationFilter,
-    MatchCount,
+    QueuedCount,
     Scope,
     admin_paths,
     check_code,
@@ -86,6 +86,7 @@ class _ProjectCount(Struct):
     project: str
     count: int
     newest: int
+    newest_at_ms: int
 
 
 _CHOSEN: LiteralString = """
@@ -102,7 +103,7 @@ WHERE tenant <> ALL (%(fenced)s::text[])
 ORDER BY created_at, delivery LIMIT %(limit)s
 """.replace("{chosen}", INTENT + _CHOSEN)
 COUNT_INTENTS: LiteralString = """
-SELECT i.tenant, i.project, count(*), max(i.number) AS newest
+SELECT i.tenant, i.project, count(*), max(i.number) AS newest, max(i.created_at) AS newest_at
 FROM intents i WHERE {chosen} GROUP BY i.tenant, i.project ORDER BY 1, 2
 """.replace("{chosen}", _CHOSEN)
 # The last row that was examined is returned even if it does not match, because the next batch starts there.
@@ -155,10 +156,11 @@ async def _count_by_project(operator: Operator, request: IntentFilter) -> list[_
     command="intent count [TENANT] [PROJECT]",
     show="{count}",
 )
-async def count_intents(operator: Operator, request: IntentFilter) -> MatchCount:
+async def count_intents(operator: Operator, request: IntentFilter) -> QueuedCount:
     """Count unsigned intents."""
     fenced = await operator.find_fenced()
-    return MatchCount(sum(row.count for row in await _count_by_project(operator, request) if row.tenant not in fenced))
+    rows = [row for row in await _count_by_project(operator, request) if row.tenant not in fenced]
+    return QueuedCount(sum(row.count for row in rows), max((row.newest_at_ms for row in rows), default=None))
 
 
 @operation(
@@ -189,7 +191,7 @@ async def cancel_all_intents(operator: Operator, request: IntentFilter) -> Cance
         return removed, scanned[-1][0].int + 1 if scanned else None
 
     total = 0
-    # Intents that an application adds after the count are kept.
+    # Intents that an application adds during this call are kept.
     for row in await operator.transact(_count_by_project, request):
         start = 0
         with operator.skip_if_blocked(row.tenant, row.project):

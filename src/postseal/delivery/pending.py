@@ -113,22 +113,33 @@ class MatchCount(Result):
     count: int
 
 
+class QueuedCount(MatchCount):
+    """The number of matches, and when the newest of them was queued. Deliveries are counted up to 100,000."""
+
+    newest_at_ms: int | None
+
+
 def format_count(result: Document) -> str:
     """Format a `MatchCount` for people."""
     return f"{MAX_COUNTED} or more" if result["count"] == MAX_COUNTED else str(result["count"])
 
 
 COUNT: LiteralString = """
-SELECT count(*) FROM (
-    SELECT FROM destinations d
+WITH counted AS (
+    SELECT d.tenant, d.stream, q.sequence, q.number FROM destinations d
     CROSS JOIN LATERAL (
-        SELECT code FROM queue WHERE tenant = d.tenant AND stream = d.stream
+        SELECT code, sequence, NULL::bigint AS number FROM queue WHERE tenant = d.tenant AND stream = d.stream
         UNION ALL
-        SELECT NULL FROM broadcast_queue WHERE tenant = d.tenant AND stream = d.stream
+        SELECT NULL, NULL, number FROM broadcast_queue WHERE tenant = d.tenant AND stream = d.stream
     ) AS q
     WHERE {scope} AND d.tenant <> ALL (%(fenced)s::text[]) AND (%(code)s::text IS NULL OR q.code = %(code)s)
     LIMIT %(most)s
-) AS counted
+)
+SELECT coalesce(sum(c.count), 0)::bigint AS count, max(greatest(
+    (SELECT signed_at FROM deliveries v WHERE (v.tenant, v.stream, v.sequence) = (c.tenant, c.stream, c.sequence)),
+    (SELECT created_at FROM broadcasts b WHERE (b.tenant, b.number) = (c.tenant, c.number))
+)) AS newest_at
+FROM (SELECT tenant, stream, count(*), max(sequence) AS sequence, max(number) AS number FROM counted GROUP BY 1, 2) AS c
 """.replace("{scope}", IN_SCOPE)
 
 
@@ -149,12 +160,12 @@ async def _warn_of_intents(operator: Operator, request: PendingDeliveries) -> No
 
 
 @operation("GET", *admin_paths("deliveries/count"), checks_projects=True, counts_matches=True)
-async def count_pending(operator: Operator, request: PendingDeliveries) -> MatchCount:
+async def count_pending(operator: Operator, request: PendingDeliveries) -> QueuedCount:
     """Count deliveries that are pending or in flight, including the unsigned commands of broadcasts."""
     scope = Scope.of(operator, request.project, request.destination)
     await scope.require_destination(operator.connection)
     fenced = await operator.find_fenced()
-    [count] = await operator.fetch(MatchCount, COUNT, request, **scope.parameters(), most=MAX_COUNTED, fenced=fenced)
+    [count] = await operator.fetch(QueuedCount, COUNT, request, **scope.parameters(), most=MAX_COUNTED, fenced=fenced)
     await _warn_of_intents(operator, request)
     return count
 

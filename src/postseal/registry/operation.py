@@ -501,10 +501,11 @@ class Operation(Generic[In, Out]):
         """Build a request from the fields that it shares with another operation's request."""
         return self.request_type(**{name: getattr(other, name) for name in self.fields if hasattr(other, name)})
 
-    def ask(self, document: Document, confirmed: int | None, *, is_local: bool) -> tuple[str, int | None]:
+    def ask(self, document: Document, confirmed: int | None, seen_ms: int, *, is_local: bool) -> tuple[str, int | None]:
         """Return the question for the arguments and their preview, and the number of matches that a yes covers.
 
         None covers any number. The question is empty if an earlier yes, for `confirmed` matches, is sufficient.
+        That yes covers no match newer than `seen_ms`, because new rows can take the place of the counted ones.
         """
         projects, tenants = ("all projects", "all tenants") if is_local else ("all your projects", "your tenant")
         if project := document.get("project"):
@@ -515,10 +516,10 @@ class Operation(Generic[In, Out]):
         count = document.get("count")
         if confirmed is None:
             return question, count
-        if (count or 0) <= confirmed:
+        if (count or 0) <= confirmed and (document.get("newestAtMs") or 0) <= seen_ms:
             return "", None
         # The second question sets no limit, because a busy sender would otherwise make the questions endless.
-        return f"The number has grown, and the change will also include any further matches. {question}", None
+        return f"New matches have arrived. This answer also covers any further matches. {question}", None
 
     def validate(self, request: In) -> In:
         """Check the constraints of all fields. Raises `request_invalid`, which never repeats a value."""

@@ -382,7 +382,8 @@ async def test_unsigned_commands_are_counted_listed_and_cancelled_with_the_queue
         operator = Operator(admin, Settings(), "owner-1", TENANT, [PROJECT])
         for filters, count in (({"code": "deferred"}, 0), ({"destination": "b"}, 1)):
             request = pending.PendingDeliveries(**filters)
-            assert (await pending.count_pending(operator, request)).count == count
+            counted = await pending.count_pending(operator, request)
+            assert (counted.count, counted.newest_at_ms is None) == (count, not count)
             assert (await pending.cancel_all(operator, request)).cancelled == count
         await destinations.delete_destination(operator, DestinationName(PROJECT, "c"))
         listed = await broadcasts.list_broadcasts(operator, broadcasts.BroadcastQuery(PROJECT))
