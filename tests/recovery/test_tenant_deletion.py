@@ -264,3 +264,12 @@ async def test_deleting_old_rows_spares_a_tenant_that_has_returned_meanwhile(cel
     assert rows_of(cells.source) == before
     assert b"in state moved in the database (host=" in question
     assert b"Nothing was deleted" in error
+
+
+async def test_the_cleanup_after_a_move_refuses_the_cell_that_serves_the_tenant(cells: Cells) -> None:
+    execute(cells.source, "DELETE FROM holds WHERE tenant = 'acme'")
+    before = rows_of(cells.source)
+    await cells.move()
+    words = ("delete", "--if-moved", "--yes", "--reason", "moved")
+    codes = [(await run_command(cell, *words)).returncode for cell in (cells.target, cells.source, cells.source)]
+    assert (codes, rows_of(cells.target), rows_of(cells.source).keys()) == ([1, 0, 0], before, {"tenants"})

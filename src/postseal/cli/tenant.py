@@ -150,6 +150,7 @@ def delete_tenant(
     reason: Annotated[str, Option(metavar="TEXT", help="The reason, for the platform's audit log.")],
     yes: Annotated[bool, Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[bool, Option("--force", help="Delete the rows here even in an unfinished move.")] = False,
+    if_moved: Annotated[bool, Option("--if-moved", help="Refuse unless the tenant has moved away.")] = False,
     held_elsewhere: Annotated[bool, Option("--held-elsewhere", help=HELD_HELP)] = False,
 ) -> None:
     """Delete a tenant and all its data. This includes its audit events, and cannot be undone."""
@@ -159,7 +160,7 @@ def delete_tenant(
 
     async def run(access: Access, fence: fences.Fence | None) -> list[str]:
         async with open_cell(access, tenant) as cell:
-            # During the question or the wait for the lock, a move can turn old rows into the only copy.
+            # During the prompt or the wait for the lock, a move can turn old rows into the only copy.
             if await fences.read_fence(cell) != fence:
                 raise conflict(f"Nothing was deleted. {fences.FENCE_CHANGED}")
             if fence and not fence.is_deletion:
@@ -174,10 +175,12 @@ def delete_tenant(
         raise BadParameter(f"--reason: {error}") from None
     with database_errors(TRY_AGAIN), session.access(as_owner=True) as access:
         fence = run_until_signal(fences.peek_fence(access, tenant))
+    state = fence.state if fence else "active"
+    found = f"Tenant {tenant} is in state {state} in {describe_database(session.settings)}."
+    if if_moved and state not in ("moved", "deleted"):
+        raise conflict(f"{found} Nothing was deleted. Run the command in the cell that the tenant has left.")
     if not yes:
-        state = f"Tenant {tenant} is in state {fence.state if fence else 'active'}"
-        database = describe_database(session.settings)
-        confirm(f"{state} in {database}. Delete all its data there, including unread events? {PERMANENT}")
+        confirm(f"{found} Delete all its data there, including unread events? {PERMANENT}")
     # With --force, another cell may serve the tenant. Resuming it here would make it active in both cells.
     message = DELETION_INTERRUPTED if force else f"{DELETION_INTERRUPTED} {HOW_TO_KEEP}"
     with _reporting_pause(message), session.access(as_owner=True) as access:
