@@ -178,7 +178,7 @@ def test_removing_a_signing_key_warns_of_devices_that_missed_its_rotation(
         owner.execute("UPDATE devices SET retired_at = now() WHERE device = 'retired'")
     for options in (["--dry-run"], []):
         ran = commands("key", "remove", "acme", keyid, *options)
-        assert (ran.code, "a report since this key was replaced: 1." in ran.err) == (0, not is_revoked)
+        assert (ran.code, "a report since this key was replaced: 1, such as away." in ran.err) == (0, not is_revoked)
 
 
 def test_the_removal_check_of_a_retiring_signing_key_looks_past_the_overlap(commands: Cli, access: Access) -> None:
@@ -190,7 +190,7 @@ def test_the_removal_check_of_a_retiring_signing_key_looks_past_the_overlap(comm
     commands("key", "rotate", "acme")
     ran = commands("key", "remove", "acme", keyid, "--dry-run", "--json")
     assert round((json.loads(ran.out)["freeAtMs"] / 1_000 - time.time()) / 86_400) == 97
-    assert "a report since this key was replaced: 1." in ran.err
+    assert "a report since this key was replaced: 1, such as away." in ran.err
 
 
 @pytest.mark.parametrize("verb", ["revoke", "retire"])

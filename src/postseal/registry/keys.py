@@ -534,9 +534,9 @@ CROSS JOIN LATERAL (
 WHERE d.tenant = %(tenant)s AND first.keyid = %(keyid)s
 ORDER BY d.project, d.destination LIMIT 20
 """
-# A device fetches the key set when it enrols or reports. Other requests change `last_seen_at`, but prove nothing.
+# A device requests the key set when it enrols and after a report. This query misses a device whose request failed.
 COUNT_ABSENT: LiteralString = """
-SELECT count(*) FROM (
+SELECT count(*), (array_agg(device ORDER BY device))[:3] FROM (
     SELECT device FROM devices WHERE tenant = %(tenant)s AND retired_at IS NULL AND created_at < %(since)s
     EXCEPT SELECT device FROM presence WHERE tenant = %(tenant)s AND reported_at >= %(since)s
 ) AS absent
@@ -563,11 +563,12 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
         message = MESSAGES[blocker.kind].format(place=blocker.place, until=_time(_ms(blocker.until)))
         check.blockers.append(RemovalBlocker(blocker.kind, blocker.place, _ms(blocker.until), message))
     if key.device is None and key.state in (KeyState.RETIRING, KeyState.VERIFY_ONLY):  # It still signs the key set.
-        [absent] = await operator.fetch(int, COUNT_ABSENT, since=key.changed_at)
+        cursor = await operator.connection.execute(COUNT_ABSENT, {"tenant": operator.tenant, "since": key.changed_at})
+        [(absent, examples)] = await cursor.fetchall()
         if absent:
             operator.warnings.add(
-                f"devices without a report since this key was replaced: {absent}. Without the key, they may receive no"
-                " commands until you enrol them again: see `postseal device list`, which can be a minute old"
+                f"devices without a report since this key was replaced: {absent}, such as {', '.join(examples)}."
+                " Without the key, they may receive no commands until you enrol them again"
             )
     return check
 
