@@ -542,7 +542,7 @@ def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) 
 def _repeat_read(read: Callable[[], T], *, is_required: bool = True) -> T:
     """Repeat a failed read. An enrolment needs one for each project, so some fail on an unreliable link.
 
-    A required read also outlasts an outage. The service has registered the device's name, so a new home cannot use it.
+    A required read waits up to OUTAGE_WAIT_S. The device's name is now registered, so a new home cannot use it.
     """
     backoff, started_s, failures = Backoff(), time.monotonic(), 0
     while True:
