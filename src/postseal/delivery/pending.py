@@ -124,6 +124,7 @@ def format_count(result: Document) -> str:
     return f"{MAX_COUNTED} or more" if result["count"] == MAX_COUNTED else str(result["count"])
 
 
+# Finding a broadcast by its number scans the tenant's broadcasts, so the query does that only once per tenant.
 COUNT: LiteralString = """
 WITH counted AS (
     SELECT d.tenant, d.stream, q.sequence, q.number FROM destinations d
@@ -134,12 +135,18 @@ WITH counted AS (
     ) AS q
     WHERE {scope} AND d.tenant <> ALL (%(fenced)s::text[]) AND (%(code)s::text IS NULL OR q.code = %(code)s)
     LIMIT %(most)s
+), by_destination AS (
+    SELECT tenant, stream, count(*), max(sequence) AS sequence, max(number) AS number FROM counted GROUP BY 1, 2
+), by_tenant AS (
+    SELECT tenant, sum(count) AS count, max(number) AS number, max((
+        SELECT signed_at FROM deliveries v WHERE (v.tenant, v.stream, v.sequence) = (d.tenant, d.stream, d.sequence)
+    )) AS signed_at
+    FROM by_destination d GROUP BY tenant
 )
-SELECT coalesce(sum(c.count), 0)::bigint AS count, max(greatest(
-    (SELECT signed_at FROM deliveries v WHERE (v.tenant, v.stream, v.sequence) = (c.tenant, c.stream, c.sequence)),
-    (SELECT created_at FROM broadcasts b WHERE (b.tenant, b.number) = (c.tenant, c.number))
-)) AS newest_at
-FROM (SELECT tenant, stream, count(*), max(sequence) AS sequence, max(number) AS number FROM counted GROUP BY 1, 2) AS c
+SELECT coalesce(sum(count), 0)::bigint AS count, max(greatest(signed_at, (
+    SELECT created_at FROM broadcasts b WHERE t.number IS NOT NULL AND (b.tenant, b.number) = (t.tenant, t.number)
+))) AS newest_at
+FROM by_tenant t
 """.replace("{scope}", IN_SCOPE)
 
 
@@ -165,6 +172,7 @@ async def count_pending(operator: Operator, request: PendingDeliveries) -> Queue
     scope = Scope.of(operator, request.project, request.destination)
     await scope.require_destination(operator.connection)
     fenced = await operator.find_fenced()
+    await operator.execute("SET LOCAL jit = off")  # Compiling the query would take longer than running it.
     [count] = await operator.fetch(QueuedCount, COUNT, request, **scope.parameters(), most=MAX_COUNTED, fenced=fenced)
     await _warn_of_intents(operator, request)
     return count

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from collections import Counter
 from dataclasses import replace
 from functools import partial
@@ -630,3 +631,12 @@ async def test_a_deleted_destination_is_unknown_at_once(outbox: Outbox, access: 
             "UPDATE destinations SET disabled_at = now(), disabled_reason = 'deleted' WHERE destination = 'a'"
         )
     assert (await send(outbox, "key", ["a", "b"])).unknown == ["a"]
+
+
+@pytest.mark.usefixtures("devices")
+async def test_a_count_does_not_scan_the_broadcasts_for_each_destination(outbox: Outbox, access: Access):
+    await send(outbox, "first")
+    values = pending.Scope(TENANT).parameters() | {"fenced": [], "code": None, "most": pending.MAX_COUNTED}
+    with as_owner(access) as owner:
+        plan = "\n".join(line for (line,) in owner.execute("EXPLAIN ANALYZE " + pending.COUNT, values))
+    assert re.findall(r" on broadcasts b .* loops=(\d+)", plan) == ["1"]
