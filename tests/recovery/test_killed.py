@@ -99,7 +99,8 @@ SET LOCAL ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_locks WHERE pg_bac
 def test_interrupted_command_says_that_the_tenant_may_be_paused(access: Access, words: str, cause: str, code: int):
     enrol(access)
     with as_owner(access) as owner:
-        owner.execute("BEGIN; LOCK TABLE fences")
+        owner.execute("INSERT INTO fences VALUES ('acme', 'deleting')")
+        owner.execute("BEGIN; LOCK TABLE fences IN EXCLUSIVE MODE")  # The command can read, and waits to write.
         with started(access, "tenant", *words.split()) as process:
             until(lambda: waits_for_lock(access))
             if cause == "signal":
