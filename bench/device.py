@@ -19,9 +19,9 @@ from bench.rig import Site, peak_rss_mib, publish, site, workspace
 from postseal.database.pool import Database, Part
 from postseal.device import Device, Event
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
-from postseal.device.http import HttpClient
-from postseal.device.responses import Response
+from postseal.device.network.http import HttpClient
+from postseal.device.network.responses import Response
+from postseal.device.storage.home import Home
 from postseal.registry.devices import (
     NewInvitation,
     invite_device,

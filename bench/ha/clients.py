@@ -15,7 +15,7 @@ from bench.ha.history import EventKey
 from postseal.consumer import Event, Feed
 from postseal.device import Device
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
+from postseal.device.storage.home import Home
 from postseal.errors import Refused
 
 DEVICES = 6

@@ -22,7 +22,7 @@ import msgspec
 
 from postseal.client_tls import create_client_context
 from postseal.delivery.push.secrets import ID, PROBE, SignatureInvalid, Verifier
-from postseal.device.events import ANY_KIND
+from postseal.device.sending.events import ANY_KIND
 from postseal.errors import PostsealError, Reason, Refused
 from postseal.limits import Cache
 from postseal.sensitive import hides_locals

@@ -14,7 +14,7 @@ import pytest
 from ran import Cli, Ran
 
 from postseal.cli import own_device
-from postseal.device.home import condition_log
+from postseal.device.storage.conditions import condition_log
 
 Decide = Callable[..., dict[str, Any]]
 PARSER = own_device.parser()

@@ -27,10 +27,10 @@ from fleet import as_owner
 from postseal.cli import ON_DEVICE, exec_handler, own_device
 from postseal.database.access import Access
 from postseal.device import Event, Status, Unreachable, client
-from postseal.device.home import Home
-from postseal.device.repair import NO_CHECKSUM
-from postseal.device.results import Result, write_waiting
-from postseal.device.sender import SyncReport
+from postseal.device.receiving.results import Result, write_waiting
+from postseal.device.sending.sender import SyncReport
+from postseal.device.storage.home import Home
+from postseal.device.storage.repair import NO_CHECKSUM
 from postseal.errors import RETRIES, OutboxFull
 from until import until
 
@@ -91,7 +91,7 @@ def test_receive_fails_until_it_can_send_a_result(device: Machine, decide: Decid
     refusal = Unreachable("uploads are refused", advice=f"{RETRIES} ask.")
     decide()
     with monkeypatch.context() as patch:
-        patch.setattr("postseal.device.sender.post_batch", Mock(side_effect=refusal))
+        patch.setattr("postseal.device.sending.sender.post_batch", Mock(side_effect=refusal))
         for _ in range(2):
             ran = device("receive", "--exec", "true")
             assert (ran.code, *ran.err.splitlines()) == (
@@ -102,7 +102,7 @@ def test_receive_fails_until_it_can_send_a_result(device: Machine, decide: Decid
                     " (sending: uploads are refused). The next `receive` or `sync` tries again."
                 ),
             )
-        patch.setattr("postseal.device.claims.Claims.claim", Mock(side_effect=Unreachable("an outage")))
+        patch.setattr("postseal.device.receiving.claims.Claims.claim", Mock(side_effect=Unreachable("an outage")))
         assert re.fullmatch(".*\n.* still pending in apollo .*\npostseal: an outage\n", device("receive").err)
     assert device("receive", "--exec", "false").code == 0
 
@@ -110,7 +110,7 @@ def test_receive_fails_until_it_can_send_a_result(device: Machine, decide: Decid
 def test_receive_fails_if_a_result_waits_in_a_blocked_project(
     device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.sender.fetch_stream", Mock(return_value=None))
+    monkeypatch.setattr("postseal.device.sending.sender.fetch_stream", Mock(return_value=None))
     decide()
     ran = device("receive", "--exec", "true")
     assert (ran.code, "still pending in apollo (apollo is blocked: " in ran.err) == (1, True)
@@ -120,7 +120,7 @@ def test_receive_fails_if_a_result_waits_in_a_blocked_project(
 def test_receive_fails_if_a_result_waits_outside_the_outbox(
     device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.results._insert", Mock(side_effect=OutboxFull("the disk is full")))
+    monkeypatch.setattr("postseal.device.receiving.results._insert", Mock(side_effect=OutboxFull("the disk is full")))
     decide()
     ran = device("receive", "--exec", "true")
     assert (ran.code, ran.err.count("results of commands wait outside the outbox: the disk is full")) == (1, 1)
@@ -131,7 +131,7 @@ def test_a_single_run_mentions_slow_responses_and_succeeds(
     device: Machine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, command: str
 ):
     monkeypatch.setattr("postseal.device.status.SLOW_RESPONSE_S", 0.0)
-    monkeypatch.setattr("postseal.device.connection.SUSPENSION_S", 600.0)
+    monkeypatch.setattr("postseal.device.network.connection.SUSPENSION_S", 600.0)
     device("send", "heartbeat", HEARTBEAT)
     ran = device(command)
     assert (ran.code, "small requests take more than" in ran.err + caplog.text) == (0, True)
@@ -140,7 +140,7 @@ def test_a_single_run_mentions_slow_responses_and_succeeds(
 def test_receive_succeeds_if_a_running_sync_has_yet_to_send_a_result(
     device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.home.LOCK_TIMEOUT_S", 0)
+    monkeypatch.setattr("postseal.device.storage.home.LOCK_TIMEOUT_S", 0)
     decide()
     with own_device.Home(device.home).lock("syncing"):
         ran = device("receive", "--exec", "true")
@@ -237,7 +237,8 @@ def test_sync_fails_while_a_result_waits_outside_the_outbox(device: Machine, mon
     assert write_waiting(Home(device.home), [Result(1, bytes(32), bytes(32), event, tenant)])
     with monkeypatch.context() as full:
         full.setattr(
-            "postseal.device.results._insert", Mock(side_effect=OutboxFull("the disk is full", code="disk_full"))
+            "postseal.device.receiving.results._insert",
+            Mock(side_effect=OutboxFull("the disk is full", code="disk_full")),
         )
         ran = device("sync")
     assert (ran.code, "wait outside the outbox, and were not sent" in ran.err) == (1, True)

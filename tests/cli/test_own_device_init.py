@@ -9,7 +9,7 @@ from own_machine import HEARTBEAT, Machine, Service, invitation_code
 from ran import Cli
 
 from postseal.cli import own_device
-from postseal.device.home import Home
+from postseal.device.storage.home import Home
 
 pytestmark = pytest.mark.system
 

@@ -14,9 +14,9 @@ from ran import Cli
 
 from postseal.cli import own_device
 from postseal.device import Status, Unreachable, client
-from postseal.device.http import HttpClient
 from postseal.device.identity import Identity
-from postseal.device.outbox import Stream
+from postseal.device.network.http import HttpClient
+from postseal.device.sending.outbox import Stream
 from postseal.device.status import _derived_conditions
 from postseal.wire.identity import generate_credential
 

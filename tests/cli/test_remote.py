@@ -479,7 +479,7 @@ def test_an_interrupted_wait_prints_the_command(
 def test_an_interrupted_request_prints_its_idempotency_key(
     remote: Cli, send: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("postseal.device.http.HttpClient.request", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("postseal.device.network.http.HttpClient.request", Mock(side_effect=KeyboardInterrupt))
     assert "only with --idempotency-key" in remote(*send).err
 
 
@@ -711,6 +711,6 @@ def test_the_audit_log_names_the_credential_and_the_schema(cli: Cli, remote: Cli
 
 def test_a_response_with_an_unknown_value_suggests_an_update(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
-    monkeypatch.setattr("postseal.device.responses.check_nonce", lambda *_: None)
+    monkeypatch.setattr("postseal.device.network.responses.check_nonce", lambda *_: None)
     with listening(responding(answer("200 OK", b'{"items":[{"role":"auditor"}]}', "Postseal-Nonce: 1"))) as port:
         assert "update the client" in cli("credential", "list", "acme", "--url", f"http://127.0.0.1:{port}").why

@@ -28,7 +28,7 @@ from postseal.database.access import Access
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.device import Device
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
+from postseal.device.storage.home import Home
 from until import until
 
 PARENT = f"00-{'ab' * 16}-{'cd' * 8}-01"

@@ -27,8 +27,8 @@ from postseal.database.pool import BUSY
 from postseal.delivery import dead_letters
 from postseal.device import Device
 from postseal.device.enrolment import enrol
-from postseal.device.events import make_heartbeat
-from postseal.device.home import Home
+from postseal.device.sending.events import make_heartbeat
+from postseal.device.storage.home import Home
 from postseal.errors import AdminError, DatabaseBusy, Refused, Unreachable
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save

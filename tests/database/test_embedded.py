@@ -37,7 +37,7 @@ from postseal.database.embedded import (
     stop_postmaster,
 )
 from postseal.database.migrate import check_durability
-from postseal.device.home import Home as DeviceHome
+from postseal.device.storage.home import Home as DeviceHome
 from postseal.errors import HomeUnusable, StartupError
 from postseal.settings import Settings
 from until import until

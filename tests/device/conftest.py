@@ -18,7 +18,10 @@ from fleet import as_owner
 from postseal.consumer import Commands
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Device, background, batches, claims, client, http, sender, status, sync, system
+from postseal.device import Device, background, client, status, system
+from postseal.device.network import http
+from postseal.device.receiving import claims
+from postseal.device.sending import batches, sender, sync
 from postseal.http import device as web_device
 from postseal.limits import Rate
 from postseal.registry import enrolment

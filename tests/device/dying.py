@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from postseal.device import Device, Unreachable, database, store
+from postseal.device import Device, Unreachable
+from postseal.device.storage import database, store
 
 BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
 PRAGMAS = ("application_id", "busy_timeout", "data_version", "page_count", "synchronous")

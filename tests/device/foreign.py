@@ -92,8 +92,8 @@ def main() -> None:
     if "init" in sys.argv:  # Once is enough.
         import_module("postseal.consumer")
     import_module("postseal.device.system").BOOT_ID = Path("/missing")
-    import_module("postseal.device.home").LOCK_TIMEOUT_S = 0
-    import_module("postseal.device.sync").MIN_LOCK_WAIT_S = 0
+    import_module("postseal.device.storage.home").LOCK_TIMEOUT_S = 0
+    import_module("postseal.device.sending.sync").MIN_LOCK_WAIT_S = 0
     import_module("postseal.cli").main()
 
 

@@ -28,12 +28,13 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.retirement import retire_device
-from postseal.device import Device, repair
-from postseal.device.database import create
+from postseal.device import Device
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
 from postseal.device.identity import KeyStore
-from postseal.device.store import Store
+from postseal.device.storage import repair
+from postseal.device.storage.database import create
+from postseal.device.storage.home import Home
+from postseal.device.storage.store import Store
 from postseal.http.server import bind, listening
 from postseal.ingest import commit
 from postseal.registry import keys

@@ -21,10 +21,11 @@ from certificates import make_authority
 from fleet import issue
 from postseal.consumer import Commands, Feed, Refused, Unavailable
 from postseal.consumer.transport import Transport
-from postseal.device import Device, Unreachable, failover, http
-from postseal.device.claims import Claims, Download
-from postseal.device.connection import CONNECT_TIMEOUT_S, _choose_error, _is_ready, _look_up
-from postseal.device.http import HttpClient, Session
+from postseal.device import Device, Unreachable
+from postseal.device.network import failover, http
+from postseal.device.network.connection import CONNECT_TIMEOUT_S, _choose_error, _is_ready, _look_up
+from postseal.device.network.http import HttpClient, Session
+from postseal.device.receiving.claims import Claims, Download
 from postseal.errors import RequestLost
 from until import WAIT_LIMIT_S, until
 
@@ -32,7 +33,7 @@ from until import WAIT_LIMIT_S, until
 @pytest.mark.usefixtures("two_addresses")
 def test_a_short_job_does_not_wait_for_a_silent_address(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: each run ended before the first address had timed out."""
-    monkeypatch.setattr("postseal.device.connection.CONNECT_TIMEOUT_S", 2 * WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.network.connection.CONNECT_TIMEOUT_S", 2 * WAIT_LIMIT_S)
     monkeypatch.setattr("postseal.device.background.SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
     port = port_of(plane)
     set_url(device, f"http://two.example:{port}")
@@ -57,7 +58,7 @@ def test_an_address_that_accepts_and_then_hangs_is_avoided(
             return
         hosts.append(sock.getpeername()[0])
         name = "connection.CONNECT_TIMEOUT_S" if scheme == "https" else "http.RESPONSE_TIMEOUT_S"
-        monkeypatch.setattr(f"postseal.device.{name}", 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
+        monkeypatch.setattr(f"postseal.device.network.{name}", 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
 
     monkeypatch.setattr(socket.socket, "setsockopt", on_connected)
     context = two_addresses if scheme == "https" else None
@@ -219,7 +220,7 @@ def test_a_slow_handshake_continues_if_no_other_address_accepts(
         with two_addresses.wrap_socket(plain, server_side=True) as secured:
             responding(answer("200 OK", b"{}"))(secured)
 
-    monkeypatch.setattr("postseal.device.connection._is_ready", time_out)
+    monkeypatch.setattr("postseal.device.network.connection._is_ready", time_out)
     with (
         listening(respond_late, at=("127.0.0.2", 0)) as port,
         closing(HttpClient(Session(f"https://two.example:{port}"))) as client,
@@ -262,7 +263,7 @@ def test_the_last_address_is_used_over_tls_while_the_name_servers_fail(
 def test_a_hanging_lookup_does_not_hold_up_a_known_address(monkeypatch: pytest.MonkeyPatch):
     known = _look_up("localhost", 9, may_be_stale=True)
     has_ended = threading.Event()
-    monkeypatch.setattr("postseal.device.connection.STALE_AFTER_S", 0.0)
+    monkeypatch.setattr("postseal.device.network.connection.STALE_AFTER_S", 0.0)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: has_ended.wait(WAIT_LIMIT_S) and None)
     found = _look_up("localhost", 9, may_be_stale=True)
     has_ended.set()

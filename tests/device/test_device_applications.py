@@ -69,7 +69,7 @@ device.sync()
 def test_a_tls_context_from_before_the_patch_is_replaced(home: Path):
     code = """
 import gevent.monkey
-from postseal.device.connection import TlsCache
+from postseal.device.network.connection import TlsCache
 (cache := TlsCache()).get()
 gevent.monkey.patch_all()
 print(type(cache.get()).__module__)

@@ -14,20 +14,10 @@ from hostile import answer, problem
 from intercepting import BATCH, CLAIM, PAGE, refusing, sync_repeatedly, through
 from plane import Plane, beat, send
 
-from postseal.device import (
-    Command,
-    Device,
-    Event,
-    Unreachable,
-    background,
-    batches,
-    connection,
-    http,
-    sender,
-    sync,
-    workers,
-)
-from postseal.device.responses import Response
+from postseal.device import Command, Device, Event, Unreachable, background, workers
+from postseal.device.network import connection, http
+from postseal.device.network.responses import Response
+from postseal.device.sending import batches, sender, sync
 from postseal.limits import Rate, RateLimiter
 from until import until
 

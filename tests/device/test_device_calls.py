@@ -22,9 +22,10 @@ from plane import run_program, set_url
 from certificates import make_authority
 from postseal.consumer.transport import _Client
 from postseal.delivery.push.http import classify_response
-from postseal.device import Device, NotEnrolled, Unreachable, http, system
-from postseal.device.connection import Connection
-from postseal.device.http import HttpClient, Session
+from postseal.device import Device, NotEnrolled, Unreachable, system
+from postseal.device.network import http
+from postseal.device.network.connection import Connection
+from postseal.device.network.http import HttpClient, Session
 from postseal.errors import RequestLost
 from until import WAIT_LIMIT_S, until
 
@@ -123,8 +124,10 @@ def test_parallel_requests_share_the_minimum_rate(
 ):
     """Regression: on a slow link no request completed a TLS record in time, and all timed out together."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
-    monkeypatch.setattr("postseal.device.connection.time", clock)
-    monkeypatch.setattr("postseal.device.connection.WATCH_INTERVAL_S", 60)  # The test takes the watcher's samples.
+    monkeypatch.setattr("postseal.device.network.connection.time", clock)
+    monkeypatch.setattr(
+        "postseal.device.network.connection.WATCH_INTERVAL_S", 60
+    )  # The test takes the watcher's samples.
 
     def transfer(connection: Connection, peer: socket.socket, size: int) -> None:
         assert connection._socket
@@ -150,7 +153,7 @@ def test_parallel_requests_share_the_minimum_rate(
 
 
 def test_bytes_that_the_request_has_not_read_count_as_progress(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("postseal.device.connection.WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr("postseal.device.network.connection.WATCH_INTERVAL_S", 0.01)
     connection, total = Connection(None), Connection._total_bytes + 1_000
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
@@ -183,8 +186,8 @@ def test_a_long_response_without_the_nonce_postpones_only_the_deadline_of_a_clai
 
 def test_a_long_problem_document_cannot_postpone_the_deadline(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
-    monkeypatch.setattr("postseal.device.connection.MIN_BYTES_PER_S", 1)
-    monkeypatch.setattr("postseal.device.connection.MAX_UNREPORTED_BYTES", 0)
+    monkeypatch.setattr("postseal.device.network.connection.MIN_BYTES_PER_S", 1)
+    monkeypatch.setattr("postseal.device.network.connection.MAX_UNREPORTED_BYTES", 0)
     script = drip(b"HTTP/1.1 502 X\r\nContent-Type: application/problem+json\r\nContent-Length: 1000\r\n\r\n")
     with calling(script) as client, pytest.raises(RequestLost, match="timed out"):
         client.get("/")
@@ -205,7 +208,7 @@ def test_a_request_that_fails_during_a_suspension_is_repeated(
         if len(seen) == 1:
             monkeypatch.setattr(system, "uptime_s", lambda: uptime_s() + 60)
             clock = SimpleNamespace(monotonic=lambda: time.monotonic() + stopped_s)
-            monkeypatch.setattr("postseal.device.connection.time", clock)
+            monkeypatch.setattr("postseal.device.network.connection.time", clock)
         return b"" if len(seen) <= failures else answer("200 OK", b"1")
 
     with (
@@ -277,7 +280,7 @@ def test_the_pause_after_a_throttled_request_can_be_aborted(monkeypatch: pytest.
 
 WRITES_AFTER_AN_ABORT = """
 import socket
-from postseal.device.connection import Connection
+from postseal.device.network.connection import Connection
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 server, connection = socket.create_server(("127.0.0.1", 0)), Connection(None)
 opened = connection.open(f"http://127.0.0.1:{server.getsockname()[1]}")
@@ -429,13 +432,13 @@ def test_a_connection_is_not_reused_after_a_long_pause(
     device: Device, monkeypatch: pytest.MonkeyPatch, idle_s: float, is_reused: bool
 ):
     """Regression: a NAT had silently forgotten the connection, so each request after a pause timed out."""
-    monkeypatch.setattr("postseal.device.connection.MAX_IDLE_S", 600)
+    monkeypatch.setattr("postseal.device.network.connection.MAX_IDLE_S", 600)
     uptime_s = system.uptime_s
     with closing(HttpClient(device._workers.session)) as client:
         client.get("/v1/device/kinds")
         first = client.connection._socket
         monkeypatch.setattr(system, "uptime_s", lambda: uptime_s() + idle_s)
-        monkeypatch.setattr("postseal.device.connection._is_ready", lambda *_: False)  # No FIN arrives.
+        monkeypatch.setattr("postseal.device.network.connection._is_ready", lambda *_: False)  # No FIN arrives.
         client.get("/v1/device/kinds")
         assert (client.connection._socket is first) == is_reused
 
@@ -466,7 +469,7 @@ def test_a_timeout_during_a_suspension_does_not_limit_the_reuse_of_connections(m
     """Regression: after the process resumed, each request had a handshake of its own for ten minutes."""
     with calling(responding(answer("200 OK", b"{}"))) as client:
         client.get("/")
-        monkeypatch.setattr("postseal.device.connection.SUSPENSION_S", 0.0)
+        monkeypatch.setattr("postseal.device.network.connection.SUSPENSION_S", 0.0)
         client.max_timeout_s = 0.0
         with pytest.raises(RequestLost, match="timed out"):
             client.get("/")

@@ -16,12 +16,13 @@ import pytest
 from plane import PROJECT, Opened, Plane, beat, send
 
 from postseal.cli.own_device import _Receiver
-from postseal.device import Device, Event, client, enrolment, repair
-from postseal.device.batches import post_batch
-from postseal.device.dispatch import ReceiveReport
-from postseal.device.home import TENANT_VARIABLE, Home
-from postseal.device.results import Result, Results
-from postseal.device.sender import settle_duplicates
+from postseal.device import Device, Event, client, enrolment
+from postseal.device.receiving.dispatch import ReceiveReport
+from postseal.device.receiving.results import Result, Results
+from postseal.device.sending.batches import post_batch
+from postseal.device.sending.sender import settle_duplicates
+from postseal.device.storage import repair
+from postseal.device.storage.home import TENANT_VARIABLE, Home
 from postseal.errors import HomeUnusable, NotEnrolled, Unreachable
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from until import until
@@ -108,7 +109,7 @@ def test_a_snapshot_that_was_not_replaced_does_not_undo_a_change_of_tenant(
 def test_an_enrolment_fails_until_the_previous_identity_is_erased(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.store.BUSY_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("postseal.device.storage.store.BUSY_TIMEOUT_S", 0.1)
     other = plane.with_tenant()
     code = other.invite("sensor")
     monkeypatch.setattr(Plane, "invite", lambda *_, **__: code)
@@ -151,7 +152,7 @@ def test_a_rename_does_not_repeat_stored_events_behind_a_refused_one(
     device.outbox.block(PROJECT, "stream_retired" if is_retired else "key_revoked")
     deferred = [Mock(outcome=None, reason="unavailable")], 0
     with (
-        patch("postseal.device.sender.post_batch", return_value=deferred),
+        patch("postseal.device.sending.sender.post_batch", return_value=deferred),
         pytest.raises(Unreachable, match="deferred"),
     ):
         settle_duplicates(device._workers.down, device._store, device.outbox, PROJECT)

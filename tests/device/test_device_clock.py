@@ -15,8 +15,10 @@ import pytest
 from hostile import answer, between, forward, listening
 from plane import Opened, Plane, run_program, send, set_url
 
-from postseal.device import Device, http, identity, receive, responses
+from postseal.device import Device, identity
 from postseal.device.identity import read_identity
+from postseal.device.network import http, responses
+from postseal.device.receiving import receive
 from postseal.wire.identity import generate_credential
 
 YEAR_S = 365 * 86_400
@@ -182,7 +184,7 @@ def test_one_wrong_date_header_does_not_change_the_age_of_later_responses(
         return answer("200 OK", b"{}", f"Date: {date}")
 
     monkeypatch.setattr("postseal.device.system.uptime_s", lambda: now_s)
-    monkeypatch.setattr("postseal.device.connection.SUSPENSION_S", 60)  # A simulated wait passes in one step.
+    monkeypatch.setattr("postseal.device.network.connection.SUSPENSION_S", 60)  # A simulated wait passes in one step.
     with (
         listening(between("", respond)) as port,
         closing(http.HttpClient(http.Session(f"http://127.0.0.1:{port}"))) as client,
@@ -262,7 +264,7 @@ def test_a_clock_that_was_reset_does_not_shorten_the_retention(device: Device, m
     device.sync()
     device._store.write("UPDATE device SET contact_ms = 0")  # A gateway has dropped the Date header.
     with monkeypatch.context() as patched:
-        patched.setattr("postseal.device.outbox.time", SimpleNamespace(time_ns=lambda: 0))
+        patched.setattr("postseal.device.sending.outbox.time", SimpleNamespace(time_ns=lambda: 0))
         device.outbox.prune("apollo", 0)
     device.outbox.prune("apollo", time.time_ns() // 1_000_000)
     assert device.outbox.entries("acknowledged")

@@ -31,8 +31,8 @@ from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
 from postseal.delivery.groups import Groups
 from postseal.device import Command, Device, DeviceError, Reject, enrolment
-from postseal.device.events import PendingEvent
-from postseal.device.home import Home
+from postseal.device.sending.events import PendingEvent
+from postseal.device.storage.home import Home
 from postseal.errors import AdminError
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind

@@ -24,11 +24,12 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, problems, run_program, send, set_url
 
-from postseal.device import Command, Device, HomeUnusable, OutboxFull, Unreachable, space, store, system
-from postseal.device import home as home_module
-from postseal.device.home import Conditions
+from postseal.device import Command, Device, HomeUnusable, OutboxFull, Unreachable, system
 from postseal.device.identity import read_identity
 from postseal.device.status import LOGGED_CODES
+from postseal.device.storage import home as home_module
+from postseal.device.storage import space, store
+from postseal.device.storage.conditions import Conditions, condition_log
 from until import until
 
 
@@ -86,7 +87,7 @@ def test_a_retired_device_without_events_says_so(
 ):
     if is_running:
         device.sync()
-        monkeypatch.setattr("postseal.device.sync.RECONCILE_INTERVAL_S", 0.0)
+        monkeypatch.setattr("postseal.device.sending.sync.RECONCILE_INTERVAL_S", 0.0)
     plane.retire("sensor")
     device.sync()
     assert problems(device) == {"device": "stream_retired"}
@@ -197,7 +198,7 @@ def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: p
     send(device, 1)
     assert problems(device) == {}, "the event is new"
     monkeypatch.setattr(
-        "postseal.device.outbox.time", SimpleNamespace(time_ns=time.time_ns, time=lambda: time.time() + 7_300)
+        "postseal.device.sending.outbox.time", SimpleNamespace(time_ns=time.time_ns, time=lambda: time.time() + 7_300)
     )
     [condition] = device.status().conditions
     assert (condition.code, "for 2 hours" in condition.text) == ("unattended", True)
@@ -246,7 +247,9 @@ def test_receive_retries_the_upload_of_a_result(plane: Plane, device: Device, mo
     """A device that never calls `sync` kept the result until its next command."""
     plane.deliver("sensor")
     with monkeypatch.context() as outage:
-        outage.setattr("postseal.device.sender.post_batch", Mock(side_effect=Unreachable("the gateway is down")))
+        outage.setattr(
+            "postseal.device.sending.sender.post_batch", Mock(side_effect=Unreachable("the gateway is down"))
+        )
         assert device.receive(lambda _: None).handled == 1
     assert (len(plane.retained("sensor")), problems(device)) == (0, {"sending": "unreachable"})
     assert device.receive(lambda _: None).claimed == 0
@@ -277,7 +280,7 @@ def test_a_full_outbox_is_no_condition_after_its_events_are_dropped(home: Path, 
 
 def test_a_condition_is_stored_before_the_log_can_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     conditions, stored = Conditions(tmp_path), list[object]()
-    monkeypatch.setattr(home_module.condition_log, "warning", lambda *_, **__: stored.extend(conditions.current()))
+    monkeypatch.setattr(condition_log, "warning", lambda *_, **__: stored.extend(conditions.current()))
     conditions.report("sending", "unreachable", "no route")
     assert len(stored) == 1
 
@@ -393,7 +396,7 @@ def test_a_full_project_is_a_condition_until_it_has_room(plane: Plane, tmp_path:
 def test_leaving_the_block_makes_a_last_attempt_to_send(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """The network came back during a long pause."""
     paused = threading.Event()
-    monkeypatch.setattr("postseal.device.http.Backoff.pause_s", lambda *_: paused.set() or 600.0)
+    monkeypatch.setattr("postseal.device.network.http.Backoff.pause_s", lambda *_: paused.set() or 600.0)
     monkeypatch.setattr("postseal.device.background.SHUTDOWN_GRACE_S", 60.0)
     set_url(device, "http://127.0.0.1:1")
     send(device, 1)
@@ -490,7 +493,7 @@ def test_a_refused_key_set_is_a_condition_until_a_new_enrolment(
 
 
 def test_blocked_list_of_kinds_is_a_condition(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("postseal.device.sync.KINDS_INTERVAL_S", 0.0)
+    monkeypatch.setattr("postseal.device.sending.sync.KINDS_INTERVAL_S", 0.0)
     device.send("acme.unknown", {})
     device.sync()
     with listening(between(plane.url, lambda request: answer("403 No") if b"/kinds" in request else None)) as port:
@@ -651,7 +654,8 @@ def test_conditions_that_no_call_reports_are_logged_once(
 
 def test_the_status_log_skips_each_condition_that_another_module_builds_and_logs():
     """If this fails for a new condition, log it where it arises and add its code to LOGGED_CODES."""
-    files = [file for file in Path(store.__file__).parent.glob("*.py") if file.stem not in ("home", "status")]
+    package = Path(system.__file__).parent
+    files = [file for file in package.rglob("*.py") if file.stem not in ("conditions", "home", "status")]
     codes = {code for file in files for code in re.findall(r'\bCondition\([^,]+,\s+"?([\w.]+)', file.read_text())}
     codes = {OutboxFull.code if code == "OutboxFull.code" else code for code in codes}
     assert codes == {*LOGGED_CODES, "handler_hangs"}  # Only the status finds a hang that its receiver cannot report.

@@ -17,9 +17,11 @@ import pytest
 from hostile import answer, between, listening, problem, recording
 from plane import NewThreads, Opened, Plane, beat, program, run_program, send, set_url
 
-from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, background, batches, http
-from postseal.device.http import Backoff
-from postseal.device.receive import Receiver
+from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, background
+from postseal.device.network import http
+from postseal.device.network.http import Backoff
+from postseal.device.receiving.receive import Receiver
+from postseal.device.sending import batches
 from postseal.errors import HomeUnusable, NotEnrolled
 from postseal.wire.identity import generate_credential
 from until import until
@@ -377,7 +379,7 @@ def test_the_upkeep_gets_no_further_grace_period_on_a_silent_link(
     clock = SimpleNamespace(monotonic=time.monotonic, time_ns=time.time_ns)
     monkeypatch.setattr(background, "time", clock)
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 50.0)
-    monkeypatch.setattr("postseal.device.sync.ROUND_S", 0.0)
+    monkeypatch.setattr("postseal.device.sending.sync.ROUND_S", 0.0)
 
     def pass_the_period() -> None:
         until(lambda: device._store.is_stopping)

@@ -15,7 +15,7 @@ from fleet import issue
 from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable
 from postseal.consumer import feed as feed_module
 from postseal.device import Device
-from postseal.device.http import Backoff
+from postseal.device.network.http import Backoff
 from until import until_async
 
 TIMEOUT = answer("504 Gateway Timeout", b"<html>")
@@ -184,7 +184,7 @@ def test_a_claim_that_arrives_after_its_retry_does_not_fence_the_reader(plane: P
 def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(
     new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch, is_long_poll: bool
 ):
-    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600)
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600)
     held: list[socket.socket] = []
 
     def hold(connection: socket.socket) -> None:

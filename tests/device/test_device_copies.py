@@ -14,10 +14,13 @@ from plane import PROJECT, Opened, Plane, Running, send
 from databases import copied
 from postseal.cli import own_device
 from postseal.database.access import Access
-from postseal.device import Command, Device, DeviceError, http, outbox, receive, sender
+from postseal.device import Command, Device, DeviceError
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
-from postseal.device.store import Store
+from postseal.device.network import http
+from postseal.device.receiving import receive
+from postseal.device.sending import outbox, sender
+from postseal.device.storage.home import Home
+from postseal.device.storage.store import Store
 from postseal.errors import EventConflict, NotEnrolled, OutboxFull, Unreachable
 
 

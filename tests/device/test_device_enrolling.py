@@ -14,13 +14,13 @@ from plane import Opened, Plane, beat, require_once, send, set_url
 
 from fleet import as_owner
 from postseal.device import Command, Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment, identity
-from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
-from postseal.device.http import THROTTLED_REPEATS, HttpClient, Session
 from postseal.device.identity import read_identity
+from postseal.device.network.http import THROTTLED_REPEATS, HttpClient, Session
+from postseal.device.network.responses import Response
 from postseal.device.report import Reporter
-from postseal.device.responses import Response
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import IdentityChanged
 from postseal.errors import Busy, Reason, Unavailable
 from postseal.limits import Quota
 from postseal.registry.authentication import Authenticator, RateLimited
@@ -156,7 +156,7 @@ def test_pending_events_move_to_the_new_device_name(plane: Plane, home: Path, op
 def test_no_event_is_sent_under_both_names(plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):
     """Sending pauses during the rename, because a lost response would cause a duplicate."""
     old, ask = opened(home), enrolment._redeem
-    monkeypatch.setattr("postseal.device.sync.MIN_LOCK_WAIT_S", 0.0)
+    monkeypatch.setattr("postseal.device.sending.sync.MIN_LOCK_WAIT_S", 0.0)
 
     def ask_late(*arguments: object, **options: object) -> object:
         send(old, 1)
@@ -437,7 +437,7 @@ def test_credential_recovery_in_flight_does_not_follow_a_change_of_tenant(
     plane.query("UPDATE credentials SET expires_at = now() WHERE tenant = %s")
     with monkeypatch.context() as patched:
         patched.setattr(identity, "read_attempts", lambda _: other.enrol(home, "sensor") or {})
-        with pytest.raises(home_module.IdentityChanged):
+        with pytest.raises(IdentityChanged):
             device._workers.session.recover_credential(device._workers.down)
     with Device(home) as restarted:
         send(restarted, 1)

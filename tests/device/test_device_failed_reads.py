@@ -12,9 +12,12 @@ from unittest.mock import Mock
 import pytest
 from plane import Opened, Plane
 
-from postseal.device import Device, HomeUnusable, OutboxFull, Unreachable, enrolment, identity, receive, results, system
-from postseal.device.home import FileLock, Home, end_wait, measure_wait_s, read_file
-from postseal.device.store import Store
+from postseal.device import Device, HomeUnusable, OutboxFull, Unreachable, enrolment, identity, system
+from postseal.device.receiving import receive, results
+from postseal.device.storage.files import end_wait, measure_wait_s, read_file
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import FileLock
+from postseal.device.storage.store import Store
 
 FAULT = OSError(errno.EIO, "Input/output error")
 
@@ -104,7 +107,7 @@ def test_a_single_bad_block_delays_commands_only_briefly(plane: Plane, device: D
 def measure_at(file: Path, uptime_s: float, boot_id: str = "") -> float:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(system, "read_boot_id", lambda: boot_id)
-        patched.setattr("postseal.device.home.time", Mock(monotonic=lambda: uptime_s))
+        patched.setattr("postseal.device.storage.files.time", Mock(monotonic=lambda: uptime_s))
         return measure_wait_s(file)
 
 

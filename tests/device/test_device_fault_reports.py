@@ -16,8 +16,9 @@ from plane import PROJECT, Opened, Plane, beat, program, run_program, send
 from test_device_presence import REPORT, shown
 
 from disks import in_own_namespace, mounted, read_only
-from postseal.device import Device, Event, repair, report, system
-from postseal.device.database import database_error
+from postseal.device import Device, Event, report, system
+from postseal.device.storage import repair
+from postseal.device.storage.database import database_error
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Repaired
 from postseal.wire.report import REPORT_PATH
 from until import until
@@ -163,7 +164,7 @@ def test_a_command_from_the_wrong_installation_does_not_block_the_device(
     plane: Plane, home: Path, command: str, setup: str, problem: str
 ):
     """Regression: a healthy device stayed blocked until its next report, which may be a day away."""
-    imports = "from postseal.cli import own_device; from postseal.device import store"
+    imports = "from postseal.cli import own_device; from postseal.device.storage import store"
     code = f"{imports}; {setup}; own_device.run([{command!r}, '--home', home])"
     ran = subprocess.run(program(home, code), capture_output=True, text=True, check=False)
     assert (problem in ran.stderr, shown(plane).blocked_reason) == (True, None)
@@ -228,7 +229,7 @@ def test_a_finished_repair_is_no_fault(plane: Plane, device: Device, monkeypatch
 
 def test_a_busy_write_lock_during_a_shutdown_is_no_fault(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: a shutdown waits only briefly for the lock, and the last report then left the device blocked."""
-    monkeypatch.setattr("postseal.device.store.STOPPING_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("postseal.device.storage.store.STOPPING_TIMEOUT_S", 0.0)
     monkeypatch.setattr(device._store, "is_stopping", True)
     with device._store._file_lock.hold(0, 0):
         device._store._file_lock.refused_since_s = 0.0  # As if another process held the lock.

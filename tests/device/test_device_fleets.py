@@ -21,11 +21,11 @@ from postseal.delivery.destinations import DestinationName, delete_destination
 from postseal.delivery.retirement import retire_device
 from postseal.device import Device, identity
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
-from postseal.device.http import HttpClient, Session
 from postseal.device.identity import SigningKey, read_identity
-from postseal.device.responses import Response
-from postseal.device.store import Store
+from postseal.device.network.http import HttpClient, Session
+from postseal.device.network.responses import Response
+from postseal.device.storage.home import Home
+from postseal.device.storage.store import Store
 from postseal.errors import AdminError, DeviceError, NotEnrolled, OutboxFull, Refused, Unreachable
 from postseal.registry import authentication
 from postseal.registry.credentials import (

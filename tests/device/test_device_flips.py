@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 from plane import Opened, Plane, beat, send
 
-from postseal.device import Device, Event, repair
-from postseal.device.database import create
-from postseal.device.repair import FRAME_HEADER, PAGE, WAL_HEADER
+from postseal.device import Device, Event
+from postseal.device.storage import repair
+from postseal.device.storage.database import create
+from postseal.device.storage.repair import FRAME_HEADER, PAGE, WAL_HEADER
 from postseal.errors import KeyUnusable, Reason, Refused, Repaired
 
 FRAME = FRAME_HEADER + PAGE

@@ -9,9 +9,12 @@ from unittest.mock import Mock
 import pytest
 from plane import Plane, pending, send
 
-from postseal.device import Device, sync
-from postseal.device import home as home_module
-from postseal.device.home import FileLock, Home
+from postseal.device import Device
+from postseal.device.sending import sync
+from postseal.device.storage import files, locks
+from postseal.device.storage import home as home_module
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import FileLock
 from postseal.errors import Busy
 
 STEP_S = 20.0
@@ -37,7 +40,7 @@ def other_sync(monkeypatch: pytest.MonkeyPatch) -> Follow:
         # The status report only looks at the lock, which is not an attempt.
         monkeypatch.setattr(Home, "is_locked", lambda home, name: name == "syncing" or is_locked(home, name))
         monkeypatch.setattr(home_module, "LOCK_POLL_S", 0)
-        for module in (home_module, sync):
+        for module in (home_module, files, locks, sync):
             monkeypatch.setattr(module, "time", clock)
         return attempts
 

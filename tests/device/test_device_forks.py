@@ -166,7 +166,7 @@ def test_a_signal_handler_in_a_waiting_thread_blocks_neither_other_threads_nor_a
     code = """
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from postseal.device import store
+from postseal.device.storage import store
 device = Device(home)
 def interrupt(frame, event, _):
     if event == "call" and frame.f_code.co_name == "hold":
@@ -216,7 +216,7 @@ def test_an_interrupt_at_any_point_leaves_no_lock_and_no_transaction(home: Path)
     code = """
 import inspect, itertools
 from concurrent.futures import ThreadPoolExecutor
-from postseal.device import store
+from postseal.device.storage import store
 store.BUSY_TIMEOUT_S = 0
 device, other, thread = Device(home), Device(home), ThreadPoolExecutor(1)
 def write(device):
@@ -306,7 +306,7 @@ with Device(home) as device:
 def test_a_signal_that_ends_a_long_poll_or_a_handler_is_no_fault(plane: Plane, home: Path, step: str):
     plane.deliver("sensor")
     code = f"""
-from postseal.device import claims
+from postseal.device.receiving import claims
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
 stop = lambda *_: signal.raise_signal(signal.SIGTERM)
 if {step!r} == "long poll":
@@ -346,7 +346,8 @@ def test_a_child_warns_once_after_the_process_with_the_background_upload_has_exi
 
 INTERRUPTS_THE_FORK_HOOKS = """
 import itertools, threading
-from postseal.device import store, system
+from postseal.device.storage import store
+from postseal.device import system
 device, sys.unraisablehook = Device(home), id
 def interrupt(frame, event, _):
     if event in ("call", "c_return") and frame.f_code.co_name.endswith("_fork") and next(points) == chosen:
@@ -377,7 +378,7 @@ def test_an_interrupt_at_any_point_of_the_fork_hooks_leaves_both_processes_usabl
 
 FORKS_DURING_A_REQUEST = """
 import threading
-from postseal.device.http import HttpClient, Session
+from postseal.device.network.http import HttpClient, Session
 calls, inside = set(), []
 is_inside, forking, forked = (threading.Semaphore(0) for _ in range(3))
 os.register_at_fork(before=forking.release)
@@ -415,7 +416,8 @@ def test_a_fork_waits_for_calls_into_openssl(tmp_path: Path, monkeypatch: pytest
 
 FORKS_WHILE_THE_PEER_IS_SILENT = """
 import socket, threading
-from postseal.device import connection, system
+from postseal.device.network import connection
+from postseal.device import system
 system.FORK_WAIT_S = connection.HANDSHAKE_TIMEOUT_S = 3600
 signal.alarm(60)
 server = socket.create_server(("127.0.0.1", 0))

@@ -14,8 +14,8 @@ from plane import Opened, Plane, open_store, pending, require_once, run_program,
 
 from disks import build_sync_shim
 from postseal.device import Device, OutboxFull
-from postseal.device.database import connect
-from postseal.device.store import WAL_FAILED
+from postseal.device.storage.database import connect
+from postseal.device.storage.store import WAL_FAILED
 
 FAILS_TO_SYNC = """
 device = Device(home)
@@ -63,7 +63,7 @@ def test_no_send_relies_on_a_wal_whose_fsync_failed(home: Path, device: Device, 
 def test_a_wal_in_doubt_is_rewritten_while_a_reader_needs_it(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.store.rewrite_in_place", (rewritten := list[Path]()).append)
+    monkeypatch.setattr("postseal.device.storage.store.rewrite_in_place", (rewritten := list[Path]()).append)
     fail_to_sync(home, SYNC_EXITS="1")
     with closing(open_store(home)) as other, other.reading():
         send(device, 4, 5)
@@ -107,7 +107,7 @@ def test_a_device_opens_while_another_process_replaces_the_database(home: Path, 
         return True
 
     with (
-        patch("postseal.device.store.connect", move_aside_and_connect),
+        patch("postseal.device.storage.store.connect", move_aside_and_connect),
         patch("postseal.device.system.try_lock", finish_and_lock),
     ):
         device = opened(home)
@@ -131,7 +131,9 @@ def test_files_stay_untouched_after_a_failed_fsync_until_a_copy_fits(home: Path,
     wal = (home / "device.db-wal").read_bytes()
     with (
         patch("postseal.device.system.disk_bytes", return_value=(1 << 30, 4096)),
-        patch("postseal.device.store.rewrite_in_place", side_effect=OSError(errno.ENOSPC, "")),  # Copy on write.
+        patch(
+            "postseal.device.storage.store.rewrite_in_place", side_effect=OSError(errno.ENOSPC, "")
+        ),  # Copy on write.
     ):
         with pytest.raises(OutboxFull):
             send(device, 2)
@@ -144,7 +146,7 @@ def test_files_stay_untouched_after_a_failed_fsync_until_a_copy_fits(home: Path,
         device.close()
     if ending == "exit":
         opens = "kept = store.Store(pathlib.Path(home, 'device.db'), lambda *_: False)"
-        run_program(home, f"import pathlib, postseal.device.store as store\n{opens}")
+        run_program(home, f"import pathlib, postseal.device.storage.store as store\n{opens}")
     assert (home / "device.db-wal").read_bytes() == wal
     send(device := opened(home), 3)
     assert pending(device) == [1, 3]

@@ -16,8 +16,10 @@ from hostile import answer, between, forward, listening, read_request
 from plane import Opened, Plane, set_url
 
 from postseal.delivery import pull
-from postseal.device import Device, Unreachable, background, claims, http
-from postseal.device.responses import foreign_response, is_filtered, is_outage
+from postseal.device import Device, Unreachable, background
+from postseal.device.network import http
+from postseal.device.network.responses import foreign_response, is_filtered, is_outage
+from postseal.device.receiving import claims
 from postseal.device.system import uptime_s
 from until import until
 
@@ -42,7 +44,7 @@ def read_number(plane: Plane) -> list[tuple[int]]:
 def stop_long_poll(plane: Plane, code: str, stop_signal: int) -> tuple[int, int]:
     """Signal a program during its first long poll. Return its exit code, and how far the claim number rose."""
     print_number = """
-from postseal.device.claims import Claims
+from postseal.device.receiving.claims import Claims
 def post(claims, path, document, wait_s=0, http=None, original=Claims.post):
     if wait_s:
         print(document["number"], flush=True)
@@ -165,7 +167,7 @@ def test_a_terminated_command_supersedes_its_long_poll(plane: Plane, home: Path,
     code = f"""
 import signal
 from postseal.cli import own_device
-from postseal.device import claims
+from postseal.device.receiving import claims
 claims.STOP_WAIT_S = own_device.EXIT_WAIT_S = 600.0
 signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits SIG_IGN.
 own_device.run(["receive", "--exec", "true", "--wait", "30", "--home", {str(home)!r}])
@@ -176,7 +178,8 @@ own_device.run(["receive", "--exec", "true", "--wait", "30", "--home", {str(home
 def test_an_application_that_exits_on_sigterm_supersedes_its_long_poll(plane: Plane, home: Path):
     code = f"""
 import signal, sys, threading, time
-from postseal.device import Device, background, claims
+from postseal.device import Device, background
+from postseal.device.receiving import claims
 is_inside, post = threading.Event(), claims.Claims.post  # The signal must not arrive while the block is entered.
 claims.Claims.post = lambda *arguments, **options: is_inside.wait() and post(*arguments, **options)
 claims.STOP_WAIT_S = background.SHUTDOWN_GRACE_S = 600.0

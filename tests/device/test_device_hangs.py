@@ -18,17 +18,18 @@ from unittest.mock import Mock
 import pytest
 from plane import Opened, Plane, problems, program, run_program, send
 
-from postseal.device import Command, Device, HomeUnusable, Unreachable, store, system
-from postseal.device import home as home_module
-from postseal.device.home import FileLock
-from postseal.device.receive import Receiver
-from postseal.device.sender import SyncReport
+from postseal.device import Command, Device, HomeUnusable, Unreachable, system
+from postseal.device.receiving.receive import Receiver
+from postseal.device.sending.sender import SyncReport
+from postseal.device.storage import home as home_module
+from postseal.device.storage import store
+from postseal.device.storage.locks import FileLock
 from postseal.errors import Busy
 from until import WAIT_LIMIT_S, until
 
 
 def test_hung_process_is_a_condition_but_a_busy_one_is_not(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("postseal.device.sync.MIN_LOCK_WAIT_S", 0.01)
+    monkeypatch.setattr("postseal.device.sending.sync.MIN_LOCK_WAIT_S", 0.01)
     send(device, 1)
     command = program(home, "with Device(home)._home.lock('syncing'): print(flush=True); sys.stdin.read()")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
@@ -51,7 +52,8 @@ def test_a_lock_holder_is_stuck_only_if_no_sync_progresses_while_the_machine_run
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, activity: str, subject: str
 ):
     clock = SimpleNamespace(time=time.time, time_ns=time.time_ns, monotonic=time.monotonic)
-    monkeypatch.setattr(home_module, "time", clock)
+    for module in ("home", "files"):
+        monkeypatch.setattr(f"postseal.device.storage.{module}.time", clock)
     monkeypatch.setattr(device.outbox, "pending_age_s", lambda _project: 600)
     command = program(home, f"with Device(home)._home.lock({activity!r}): print(flush=True); sys.stdin.read()")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
@@ -66,20 +68,20 @@ def test_a_lock_holder_is_stuck_only_if_no_sync_progresses_while_the_machine_run
         assert problems(device) == {}
 
 
-@pytest.mark.parametrize("call", ["socket.getaddrinfo", "postseal.device.sender.post_batch"])
+@pytest.mark.parametrize("call", ["socket.getaddrinfo", "postseal.device.sending.sender.post_batch"])
 def test_a_job_that_hangs_is_a_condition(device: Device, monkeypatch: pytest.MonkeyPatch, call: str):
     """The sync gives up only if the job has no connection yet. Any other job may still change the outbox."""
     may_return = threading.Event()
 
     def hang(*_: object, **__: object) -> None:
-        monkeypatch.setattr("postseal.device.sync.HANG_S", 0.5)
+        monkeypatch.setattr("postseal.device.sending.sync.HANG_S", 0.5)
         may_return.wait(WAIT_LIMIT_S)
         raise Unreachable("the call has returned")
 
     send(device, 1)
-    monkeypatch.setattr("postseal.device.sync.POLL_S", 0.01)
-    monkeypatch.setattr("postseal.device.sync.ROUND_S", 0.1)
-    monkeypatch.setattr("postseal.device.sender.LATER_EVENTS_S", 0.1)
+    monkeypatch.setattr("postseal.device.sending.sync.POLL_S", 0.01)
+    monkeypatch.setattr("postseal.device.sending.sync.ROUND_S", 0.1)
+    monkeypatch.setattr("postseal.device.sending.sender.LATER_EVENTS_S", 0.1)
     monkeypatch.setattr(call, hang)
     with ThreadPoolExecutor() as pool:
         try:
@@ -98,16 +100,16 @@ def test_a_request_within_its_deadline_is_no_hang(device: Device, monkeypatch: p
 
     def respond_late(connection: HTTPConnection) -> object:
         with monkeypatch.context() as patch:
-            patch.setattr("postseal.device.sync.HANG_S", 0.1)
+            patch.setattr("postseal.device.sending.sync.HANG_S", 0.1)
             while rounds.acquire(blocking=False):
                 pass
             assert all(rounds.acquire(timeout=WAIT_LIMIT_S) for _ in range(20))
         return getresponse(connection)
 
     send(device, 1)
-    monkeypatch.setattr("postseal.device.sync.POLL_S", 0.01)
-    monkeypatch.setattr("postseal.device.sync.ROUND_S", 0)
-    monkeypatch.setattr("postseal.device.sender.LATER_EVENTS_S", 0)
+    monkeypatch.setattr("postseal.device.sending.sync.POLL_S", 0.01)
+    monkeypatch.setattr("postseal.device.sending.sync.ROUND_S", 0)
+    monkeypatch.setattr("postseal.device.sending.sender.LATER_EVENTS_S", 0)
     monkeypatch.setattr(HTTPConnection, "getresponse", respond_late)
     assert device._workers.syncer.sync(retry_for_s=0, stop=threading.Event(), upkeep=rounds.release).acknowledged == 1
 
@@ -185,7 +187,7 @@ def test_a_stopped_process_with_a_lock_is_shown_at_once(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, activity: str, subject: str
 ):
     monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.0)
-    monkeypatch.setattr("postseal.device.sync.MIN_LOCK_WAIT_S", 0.0)
+    monkeypatch.setattr("postseal.device.sending.sync.MIN_LOCK_WAIT_S", 0.0)
     send(device, 1)
     command = program(home, f"with Device(home)._home.lock({activity!r}): os.kill(os.getpid(), signal.SIGSTOP)")
     with subprocess.Popen(command) as other:
@@ -204,7 +206,7 @@ def test_status_names_a_process_in_a_container_by_its_id_outside(plane: Plane, h
     plane.deliver("sensor")
     code = """
 from threading import Event
-from postseal.device.handling import Watcher
+from postseal.device.receiving.watcher import Watcher
 device = Device(home)
 def hang(_):
     device._home.conditions.report("sending", "home_unusable", "device.db is locked by process 2", "Stop it.")
@@ -225,7 +227,7 @@ device.receive(hang)"""
 
 
 def test_status_in_a_container_shows_a_stuck_process_outside_without_an_id(home: Path, device: Device):
-    code = "sys.modules['postseal.device.home'].STUCK_S = -2; print(*Device.inspect(home).conditions)"
+    code = "sys.modules['postseal.device.storage.home'].STUCK_S = -2; print(*Device.inspect(home).conditions)"
     with device._home.lock("syncing"):
         output = subprocess.check_output(["unshare", "-r", "--pid", "--kill-child", *program(home, code)], text=True)
     assert "sending: another process of this device has been syncing" in output
@@ -459,7 +461,7 @@ def test_a_receiver_that_freezes_outside_a_handler_is_a_condition(
     """Regression: its lock counted as a working receiver, so commands waited unnoticed."""
     code = """
 import ctypes
-from postseal.device.claims import Claims
+from postseal.device.receiving.claims import Claims
 Claims.claim = lambda *_: print(flush=True) or ctypes.PyDLL(None).pause()
 with Device(home) as device:
     device.receive(print)"""
@@ -476,7 +478,9 @@ with Device(home) as device:
             assert problems(device) == {"receiving": "stuck"}
             line = f"process {other.pid} of this device has been receiving for more than 5 minutes. If it hangs, stop"
             assert line in caplog.text
-            code = "sys.modules['postseal.device.home'].STUCK_S = -2; from postseal.cli import own_device as cli"
+            code = (
+                "sys.modules['postseal.device.storage.home'].STUCK_S = -2; from postseal.cli import own_device as cli"
+            )
             sync = program(home, f"{code}; cli.run(['sync', '--home', home])")
             assert line in subprocess.run(sync, capture_output=True, text=True, check=True).stderr
         finally:
@@ -491,7 +495,7 @@ def test_a_receiver_that_has_worked_for_long_is_not_stuck(
     """The step starts 400 s after the claim. The wall clock has stepped too."""
     code = f"""
 from http.client import HTTPResponse
-from postseal.device import handling, receive
+from postseal.device.receiving import receive, watcher
 def wait():
     print(flush=True)
     sys.stdin.read()
@@ -505,7 +509,7 @@ def read(response, size, read=HTTPResponse.read1, parts=[]):
     return part
 if {step!r} == "download":
     HTTPResponse.read1 = read
-handling.stamp = lambda file, ahead_s=0, stamp=handling.stamp: stamp(file, ahead_s * 1_000)  # A long lease.
+watcher.stamp = lambda file, ahead_s=0, stamp=watcher.stamp: stamp(file, ahead_s * 1_000)  # A long lease.
 receive.Receiver._settle = lambda *_: wait()
 Device(home).receive(lambda _: wait() if {step!r} == "handler" else age())"""
     plane.deliver("sensor")
@@ -561,9 +565,8 @@ def test_a_suspension_between_two_claims_is_no_missing_receiver(
 
 def test_a_waiting_receiver_names_the_process_that_receives(device: Device):
     """After a deployment, a receiver of the old release kept taking the commands."""
-    program = (
-        "import sys; from postseal.device.home import Home\nwith Home(sys.argv[1]).lock('receiving'): input('ready\\n')"
-    )
+    program = "import sys; from postseal.device.storage.home import Home\n"
+    program += "with Home(sys.argv[1]).lock('receiving'): input('ready\\n')"
     command = [sys.executable, "-c", program, device._home.root]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as old:
         assert old.stdout

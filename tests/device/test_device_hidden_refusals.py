@@ -10,10 +10,12 @@ import pytest
 from hostile import answer, between, forward, listening
 from plane import PROJECT, Opened, Plane, send, set_url
 
-from postseal.device import Device, Unreachable, claims, http, identity
+from postseal.device import Device, Unreachable, identity
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
 from postseal.device.identity import read_identity
+from postseal.device.network import http
+from postseal.device.receiving import claims
+from postseal.device.storage.home import Home
 from postseal.wire.identity import generate_credential
 from until import until
 
@@ -73,7 +75,7 @@ def test_an_expired_credential_is_recovered(plane: Plane, device: Device, has_lo
 def test_the_status_names_a_refused_request_once(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: str
 ):
-    for interval in ("report.REPORT_INTERVAL_S", "sync.RECONCILE_INTERVAL_S", "sync.KINDS_INTERVAL_S"):
+    for interval in ("report.REPORT_INTERVAL_S", "sending.sync.RECONCILE_INTERVAL_S", "sending.sync.KINDS_INTERVAL_S"):
         monkeypatch.setattr(f"postseal.device.{interval}", 0)
     device.send("acme.unknown", {})
     device.sync()

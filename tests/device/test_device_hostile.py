@@ -16,8 +16,8 @@ from plane import BOOT_ID, Plane, beat, send, set_url
 
 from postseal.device import Device, DeviceError, Event, NotEnrolled, Unreachable
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
 from postseal.device.identity import read_identity
+from postseal.device.storage.home import Home
 from postseal.wire.envelope import unwrap
 
 LARGEST = 2**53 - 1

@@ -22,9 +22,12 @@ from plane import NewThreads, Opened, Plane, run_program, send, set_url
 from several_projects import FORBIDDEN, PROJECTS, projects_in
 
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Command, Device, Unreachable, background, claims, client, http, receive, sender, sync
-from postseal.device.claims import Claims
-from postseal.device.home import FileLock
+from postseal.device import Command, Device, Unreachable, background, client
+from postseal.device.network import http
+from postseal.device.receiving import claims, receive
+from postseal.device.receiving.claims import Claims
+from postseal.device.sending import sender, sync
+from postseal.device.storage.locks import FileLock
 from postseal.device.system import uptime_s
 from until import WAIT_LIMIT_S, until
 
@@ -403,7 +406,7 @@ def test_a_download_that_breaks_off_holds_up_only_its_project(
             plane.make_due()
         return response[:-1]
 
-    monkeypatch.setattr("postseal.device.http.SLOW_BODY_S", 0.0)
+    monkeypatch.setattr("postseal.device.network.http.SLOW_BODY_S", 0.0)
     [slow] = plane.deliver("sensor")
     with listening(between(plane.url, break_off)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
@@ -443,7 +446,7 @@ def test_a_failed_download_pauses_its_project_for_at_most_a_lease(
 def test_receive_does_not_wait_for_the_upload_of_another_project(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(sync, "ROUND_S", 0.0)
     monkeypatch.setattr(sender, "LATER_EVENTS_S", 0.0)
     monkeypatch.setattr(sync, "POLL_S", 0.02)
@@ -537,7 +540,9 @@ def test_receive_counts_and_uploads_a_command_whose_settlement_fails_during_the_
         if command.project == "zeus":
             hanging_upload.may_end.set()
             until(lambda: not FileLock(device._home.root / "syncing").is_held())
-            monkeypatch.setattr("postseal.device.receive.Receiver._settle", Mock(side_effect=Unreachable("an outage")))
+            monkeypatch.setattr(
+                "postseal.device.receiving.receive.Receiver._settle", Mock(side_effect=Unreachable("an outage"))
+            )
 
     assert (device.receive(handle).handled, plane.cursor("sensor", "zeus")) == (2, (1, 1))
 

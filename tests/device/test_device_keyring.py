@@ -18,12 +18,13 @@ from plane import BOOT_ID, Opened, Plane, require_once, run_program, send
 
 from postseal.cli import own_device
 from postseal.device import Device, Event, HomeUnusable, background, enrolment
-from postseal.device.batches import Verdict
-from postseal.device.home import FileLock, Home
 from postseal.device.identity import KEYRING_SERVICE, KeyStore, read_identity
-from postseal.device.repair import list_losses
-from postseal.device.results import Result
-from postseal.device.store import Store
+from postseal.device.receiving.results import Result
+from postseal.device.sending.batches import Verdict
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import FileLock
+from postseal.device.storage.repair import list_losses
+from postseal.device.storage.store import Store
 from postseal.errors import KeyUnusable, Reason, Refused
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from until import WAIT_LIMIT_S, until
@@ -443,7 +444,7 @@ def test_a_stopped_sync_leaves_its_upload_at_the_keyring_and_says_so(
         raise KeyboardInterrupt
 
     verdict = Verdict(reason="payload_invalid", type="/problems/payload_invalid")  # Its filler needs a signature.
-    monkeypatch.setattr("postseal.device.sender.post_batch", lambda *_: ([verdict], 0))
+    monkeypatch.setattr("postseal.device.sending.sender.post_batch", lambda *_: ([verdict], 0))
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.0)
     device = opened(kept_home)
     before = device.outbox.streams()
@@ -451,7 +452,7 @@ def test_a_stopped_sync_leaves_its_upload_at_the_keyring_and_says_so(
         with device.connected():
             until(lambda: frozen.waiting)
     else:
-        monkeypatch.setattr("postseal.device.sync.ROUND_S", 0.0)
+        monkeypatch.setattr("postseal.device.sending.sync.ROUND_S", 0.0)
         monkeypatch.setattr(device._workers.upkeep, "start", interrupt)
         with pytest.raises(KeyboardInterrupt):
             device.sync()
@@ -468,8 +469,8 @@ def test_a_run_that_is_stopped_elsewhere_does_not_blame_the_keyring(
     monkeypatch.setattr("postseal.device.identity.KEYRING_CHECK_S", 0.0)
     (device := opened(kept_home)).status()
     until(lambda: frozen.waiting)
-    monkeypatch.setattr("postseal.device.http.HttpClient.get", Mock(side_effect=KeyboardInterrupt))
-    monkeypatch.setattr("postseal.device.http.HttpClient.post", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("postseal.device.network.http.HttpClient.get", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("postseal.device.network.http.HttpClient.post", Mock(side_effect=KeyboardInterrupt))
     for run in (device.sync, lambda: device.receive(print)):
         with pytest.raises(KeyboardInterrupt):
             run()

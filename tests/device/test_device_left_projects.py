@@ -13,9 +13,10 @@ from plane import PROJECT, Opened, Plane, Running, send, set_url
 from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.device import Device, DeviceError, sender, sync
+from postseal.device import Device, DeviceError
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
+from postseal.device.sending import sender, sync
+from postseal.device.storage.home import Home
 from postseal.errors import Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 

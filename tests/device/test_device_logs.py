@@ -11,9 +11,10 @@ from plane import PROJECT, Plane, beat
 
 from fleet import issue
 from postseal.consumer import Commands, transport
-from postseal.device import Device, OutboxFull, Reject, sender
-from postseal.device.commands import Command, run_handler
-from postseal.device.home import Conditions, condition_log
+from postseal.device import Device, OutboxFull, Reject
+from postseal.device.receiving.commands import Command, run_handler
+from postseal.device.sending import sender
+from postseal.device.storage.conditions import Conditions, condition_log
 
 
 def add_handler(monkeypatch: pytest.MonkeyPatch, emit: Callable[[logging.LogRecord], object]) -> Mock:
@@ -95,5 +96,5 @@ def test_alternating_errors_are_logged_once(tmp_path: Path, monkeypatch: pytest.
     assert [count_lines(), count_lines()] == [3, 0]
     conditions.clear("sending")
     assert count_lines() == 3
-    monkeypatch.setattr("postseal.device.home.LOG_AGAIN_S", 0)
+    monkeypatch.setattr("postseal.device.storage.conditions.LOG_AGAIN_S", 0)
     assert count_lines() == 15

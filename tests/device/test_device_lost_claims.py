@@ -18,22 +18,11 @@ import pytest
 from hostile import answer, between, forward, listening, problem, read_request
 from plane import Opened, Plane, set_url
 
-from postseal.device import (
-    Command,
-    Device,
-    Unreachable,
-    background,
-    claims,
-    dispatch,
-    http,
-    receive,
-    responses,
-    settlements,
-    system,
-    trust,
-)
-from postseal.device.connection import Connection, network_error
-from postseal.device.home import IdentityChanged
+from postseal.device import Command, Device, Unreachable, background, system
+from postseal.device.network import http, responses
+from postseal.device.network.connection import Connection, network_error
+from postseal.device.receiving import claims, dispatch, receive, settlements, trust
+from postseal.device.storage.locks import IdentityChanged
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
 from postseal.registry.fields import Request
@@ -495,7 +484,7 @@ def test_a_settlement_is_repeated_while_another_process_receives(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: only the first process knew the settlement, so the next command waited for the lease to end."""
-    monkeypatch.setattr("postseal.device.home.LOCK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("postseal.device.storage.home.LOCK_TIMEOUT_S", 0.0)
     plane.deliver("sensor")
     with listening(between(plane.url, lambda request: b"" if b"/settle" in request else None)) as port:
         set_url(device, f"http://127.0.0.1:{port}")

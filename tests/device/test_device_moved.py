@@ -11,7 +11,7 @@ from plane import Opened, Plane, require_once, running_plane, send, set_url
 from postseal.database.access import Access
 from postseal.device import Device
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
+from postseal.device.storage.home import Home
 from postseal.errors import Unreachable
 from postseal.ingest import commit
 from postseal.recovery.cells import number_cell, open_cell

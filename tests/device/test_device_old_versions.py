@@ -7,9 +7,10 @@ import pytest
 from plane import Opened, Plane, rebuild, send
 
 from postseal.cli import own_device
-from postseal.device import Device, Event, repair
-from postseal.device.home import Home
-from postseal.device.store import Store
+from postseal.device import Device, Event
+from postseal.device.storage import repair
+from postseal.device.storage.home import Home
+from postseal.device.storage.store import Store
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
 UNKNOWN = Event("acme.unknown", {"text": "x" * 1_000})

@@ -8,8 +8,9 @@ import pytest
 from hostile import answer, between, listening
 from plane import PROJECT, Opened, Plane, send, set_url
 
-from postseal.device import Device, Event, outbox, sync
-from postseal.device.batches import Verdict
+from postseal.device import Device, Event
+from postseal.device.sending import outbox, sync
+from postseal.device.sending.batches import Verdict
 from postseal.errors import DeviceError, EventInvalid, Unreachable
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind

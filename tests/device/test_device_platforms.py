@@ -11,7 +11,7 @@ import pytest
 from plane import Plane, beat
 
 from postseal.device import Device
-from postseal.device.home import Home
+from postseal.device.storage.home import Home
 
 TEXT = "Łódź 温度"
 HANDLER = f"""

@@ -19,12 +19,15 @@ from hostile import answer, between, forward, listening, problem, recording
 from plane import Plane, pending, send, set_url
 
 from postseal.consumer import Unavailable, transport
-from postseal.device import Device, HomeUnusable, Unreachable, background, claims, client, http, sender, workers
-from postseal.device.batches import Batcher, Pause
-from postseal.device.connection import Connection, LoginRefused, TimedOut
-from postseal.device.home import STUCK_S
-from postseal.device.http import Backoff, HttpClient, Session
-from postseal.device.responses import foreign_response
+from postseal.device import Device, HomeUnusable, Unreachable, background, client, workers
+from postseal.device.network import http
+from postseal.device.network.connection import Connection, LoginRefused, TimedOut
+from postseal.device.network.http import Backoff, HttpClient, Session
+from postseal.device.network.responses import foreign_response
+from postseal.device.receiving import claims
+from postseal.device.sending import sender
+from postseal.device.sending.batches import Batcher, Pause
+from postseal.device.storage.home import STUCK_S
 from postseal.wire.report import REPORT_PATH
 from until import WAIT_LIMIT_S, until
 
@@ -338,8 +341,8 @@ def test_a_request_from_an_outage_stops_waiting_once_another_request_works(plane
 
 def test_a_request_that_loses_its_extension_still_gets_the_usual_timeout(monkeypatch: pytest.MonkeyPatch):
     """Regression: a response was cut off while it arrived, because the request had spent the usual time in a queue."""
-    monkeypatch.setattr("postseal.device.connection.WATCH_INTERVAL_S", 0.001)
-    monkeypatch.setattr("postseal.device.connection.time", clock := Mock(monotonic=Mock(return_value=0.0)))
+    monkeypatch.setattr("postseal.device.network.connection.WATCH_INTERVAL_S", 0.001)
+    monkeypatch.setattr("postseal.device.network.connection.time", clock := Mock(monotonic=Mock(return_value=0.0)))
     checks = threading.Semaphore(0)
 
     def limit_s() -> float:
@@ -406,7 +409,7 @@ def test_a_receiver_whose_requests_time_out_does_not_look_stuck(device: Device, 
     """Regression: a claim and its recovery showed no progress for 12 minutes, so the status advised a restart."""
     device.receive(print)
     gateway, stamps_s = Gateway(monkeypatch, math.inf), list[float]()
-    monkeypatch.setattr("postseal.device.home.stamp", lambda *_: stamps_s.append(gateway.now_s))
+    monkeypatch.setattr("postseal.device.storage.home.stamp", lambda *_: stamps_s.append(gateway.now_s))
     for _ in range(4):
         with pytest.raises(Unreachable):
             device.receive(print)

@@ -51,7 +51,7 @@ def receiving(home: Path, *options: str, script: str = SCRIPT, setup: str = "") 
         words += ["--exec", shlex.join(["sh", "-c", script, "sh", str(home.parent)])]
     code = f"""
 from postseal.cli import own_device
-from postseal.device import receive
+from postseal.device.receiving import receive
 receive.SLOW_HANDLER_S, receive.BUSY_POLL_S = 0.5, 0.05
 {setup}
 own_device.run({[*words, *options]!r})"""
@@ -201,7 +201,7 @@ def test_a_timeout_kills_a_program_that_has_outlived_its_receiver(plane: Plane, 
             with receiving(home, *limit, script=script, setup=days_later(days)) as process:
                 assert f"end process {orphan}" in process.communicate(timeout=WAIT_LIMIT_S)[1]
             assert not has_ended(orphan)
-        setup = f"{days_later(2)}; from postseal.device import handling; handling.KILL_WAIT_S = 600"
+        setup = f"{days_later(2)}; from postseal.device.receiving import watcher; watcher.KILL_WAIT_S = 600"
         with receiving(home, "--timeout", "86400", *options, script=script, setup=setup) as process:
             until(lambda: plane.states("sensor") == ["delivered"] and has_ended(orphan) and has_ended(child))
             process.kill()
@@ -326,7 +326,8 @@ def test_a_run_that_is_stopped_during_its_first_claim_has_leased_one_command_and
     """Regression: each run claimed several large commands, and a time limit silently ended it before they arrived."""
     for project in PROJECTS:
         plane.deliver("sensor", project=project)
-    setup = "from postseal.device import claims; claims._read_claim = lambda *_: signal.raise_signal(signal.SIGTERM)"
+    setup = "from postseal.device.receiving import claims; "
+    setup += "claims._read_claim = lambda *_: signal.raise_signal(signal.SIGTERM)"
     with receiving(home, setup=f"own_device.EXIT_WAIT_S = 600; {setup}") as process:
         assert process.wait(WAIT_LIMIT_S) == 143
     assert plane.query("SELECT attempt FROM queue WHERE tenant = %s ORDER BY 1") == [(0,), (1,)]

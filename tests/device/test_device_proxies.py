@@ -15,9 +15,10 @@ from hostile import Script, answer, listening, problem, read_request, recording,
 from test_device_calls import LOGIN, SECRET, calling, client_of
 
 from certificates import make_authority
-from postseal.device import Unreachable, http
-from postseal.device.connection import LoginRefused, _proxy_for
-from postseal.device.http import HttpClient, Session
+from postseal.device import Unreachable
+from postseal.device.network import http
+from postseal.device.network.connection import LoginRefused, _proxy_for
+from postseal.device.network.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
 
 
@@ -27,7 +28,7 @@ def test_a_proxy_or_handshake_may_take_longer_than_connecting(
 ):
     connect = socket.create_connection
     monkeypatch.setattr(socket, "create_connection", lambda address, _: connect(address))
-    monkeypatch.setattr("postseal.device.connection.CONNECT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("postseal.device.network.connection.CONNECT_TIMEOUT_S", 0.01)
 
     def script(connection: socket.socket) -> None:
         if proxy:
@@ -47,7 +48,7 @@ def test_a_proxy_or_handshake_may_take_longer_than_connecting(
 
 @pytest.mark.parametrize("proxy", [True, False])
 def test_slow_proxy_or_tls_handshake_times_out(monkeypatch: pytest.MonkeyPatch, *, proxy: bool):
-    monkeypatch.setattr("postseal.device.connection.HANDSHAKE_TIMEOUT_S", 0.15)
+    monkeypatch.setattr("postseal.device.network.connection.HANDSHAKE_TIMEOUT_S", 0.15)
     monkeypatch.delenv("no_proxy", raising=False)
 
     def script(connection: socket.socket) -> None:

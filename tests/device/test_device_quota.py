@@ -168,7 +168,7 @@ def test_a_measurement_does_not_kill_an_application_that_allows_sigxfsz(limited:
 
 def test_threads_measure_one_at_a_time(home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):
     """Regression: each sending thread took 16 MiB at once. They filled a healthy disk, and saw that as a quota."""
-    monkeypatch.setattr("postseal.device.space.PROBE_INTERVAL_S", 0)
+    monkeypatch.setattr("postseal.device.storage.space.PROBE_INTERVAL_S", 0)
     device, meeting, has_overlapped = opened(home), threading.Barrier(2), threading.Event()
 
     def probe_room(_folder: Path, _file_bytes: int, wanted_bytes: int) -> int:

@@ -14,22 +14,10 @@ from plane import BOOT_ID, PROJECT, Opened, Plane, beat, send, set_url
 
 from fleet import as_owner
 from postseal.cli import own_device
-from postseal.device import (
-    Command,
-    Device,
-    HomeUnusable,
-    NotEnrolled,
-    OutboxFull,
-    Reject,
-    Unreachable,
-    claims,
-    dispatch,
-    receive,
-    system,
-    trust,
-)
-from postseal.device.http import CLAIM_PATH, HttpClient
-from postseal.device.responses import Response
+from postseal.device import Command, Device, HomeUnusable, NotEnrolled, OutboxFull, Reject, Unreachable, system
+from postseal.device.network.http import CLAIM_PATH, HttpClient
+from postseal.device.network.responses import Response
+from postseal.device.receiving import claims, dispatch, receive, trust
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
 from postseal.registry.fields import Request
@@ -475,7 +463,7 @@ def test_misaddressed_tampered_or_untrusted_envelopes_are_not_handled(
 
 
 def test_record_of_received_events_is_bounded(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("postseal.device.results.DEDUPLICATION_WINDOW", 2)
+    monkeypatch.setattr("postseal.device.receiving.results.DEDUPLICATION_WINDOW", 2)
     plane.deliver("sensor", 5)
     device.receive(lambda _event: None)
     with device._store.reading() as database:

@@ -9,7 +9,8 @@ from hostile import answer, listening, recording
 from plane import Plane, send, set_url
 
 from postseal.consumer import Commands
-from postseal.device import Device, Unreachable, http
+from postseal.device import Device, Unreachable
+from postseal.device.network import http
 from postseal.errors import Unavailable
 
 FORBIDDEN, BAD_GATEWAY = answer("403 X", b"<html>"), answer("502 X", b"<html>")

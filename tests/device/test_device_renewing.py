@@ -12,10 +12,10 @@ import pytest
 from plane import Opened, Plane, require_once, send
 
 from postseal.device import Device, NotEnrolled, OutboxFull, Unreachable, identity
-from postseal.device.http import HttpClient
 from postseal.device.identity import KeyStore, read_identity
-from postseal.device.repair import select_all
-from postseal.device.responses import Response
+from postseal.device.network.http import HttpClient
+from postseal.device.network.responses import Response
+from postseal.device.storage.repair import select_all
 from postseal.errors import HomeUnusable
 
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
@@ -262,7 +262,7 @@ def test_the_first_call_after_a_long_absence_renews(
 ):
     """The device relied on the time of its previous contact, and the credential ended before the next one."""
     if not has_date:
-        monkeypatch.setattr("postseal.device.responses._date_ms", lambda _text: None)
+        monkeypatch.setattr("postseal.device.network.responses._date_ms", lambda _text: None)
     device._store.write("UPDATE device SET contact_ms = 1, credential_renews_ms = 2")
     before = read_identity(device._store).credential
     device.sync() if call == "sync" else device.receive(print)

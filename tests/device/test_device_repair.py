@@ -15,9 +15,10 @@ import pytest
 from plane import Opened, Plane, beat, pending, rebuild, run_program, send
 
 from disks import in_own_namespace, mounted, with_bad_blocks, with_failing_calls
-from postseal.device import Device, DeviceError, Event, repair
+from postseal.device import Device, DeviceError, Event
 from postseal.device.identity import read_identity
-from postseal.device.store import WAL_FAILED
+from postseal.device.storage import repair
+from postseal.device.storage.store import WAL_FAILED
 
 
 def send_and_die(home: Path, count: int = 60) -> None:
@@ -158,7 +159,7 @@ def test_a_damaged_wal_header_is_noticed_without_the_snapshot(
     scribble(home / "device.db-copy", 0)
     scribble(home / "device.db-wal", 0, b"damage")
     if is_disk_small:  # The repair must not be postponed, because the next write would overwrite the WAL.
-        monkeypatch.setattr("postseal.device.space.DiskSpace.measure_room_for_repair", lambda *_: 0)
+        monkeypatch.setattr("postseal.device.storage.space.DiskSpace.measure_room_for_repair", lambda *_: 0)
     assert len(pending(opened(home))) == 200
 
 
@@ -356,7 +357,7 @@ def test_a_deleted_log_loses_nothing(home: Path):
 def test_a_bad_sector_in_the_wal_costs_only_its_own_events(home: Path, opened: Opened):
     """Regression: every repair failed."""
     send_and_die(home)
-    code = "from postseal.device import repair\nrepair.READ_RETRY_S = 0\nsend(Device(home), 61)"
+    code = "from postseal.device.storage import repair\nrepair.READ_RETRY_S = 0\nsend(Device(home), 61)"
     run_program(home, code, env=with_bad_blocks(home / "device.db-wal", range(25, 26)))
     assert pending(opened(home)) == list(range(1, 62))  # Later frames have the same page.
 
@@ -373,7 +374,7 @@ def test_a_repair_waits_for_a_read_fault_to_end(home: Path, opened: Opened, code
     """Regression: heartbeats replaced intact events."""
     with Device(home) as device:
         device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
-    code = f"from postseal.device import repair\n{code}\nprint(*Device.inspect(home).conditions)"
+    code = f"from postseal.device.storage import repair\n{code}\nprint(*Device.inspect(home).conditions)"
     output = run_program(home, code, env=with_bad_blocks(home / "device.db", range(1, 25)))
     assert ("24 blocks" in output) == ("READ_RETRY_S = 0" in code)
     assert (len(pending(opened(home))) < 200) == is_lost
@@ -382,7 +383,7 @@ def test_a_repair_waits_for_a_read_fault_to_end(home: Path, opened: Opened, code
 def test_a_repair_ends_its_wait_on_a_machine_that_keeps_restarting(home: Path):
     with Device(home) as device:
         device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
-    code = """from postseal.device import repair
+    code = """from postseal.device.storage import repair
 repair.READ_RETRY_S = 0
 for boot in range(6):
     print(os.path.exists(home + "/damaged-1"))
@@ -398,7 +399,7 @@ def test_a_repair_waits_longer_while_both_copies_of_the_identity_are_unreadable(
     with Device(home) as device:
         device.send_all([Event("heartbeat", beat(n)) for n in range(1, 21)])
         [[page]] = device._store.query("SELECT rootpage FROM sqlite_master WHERE name = 'device'")
-    code = """from postseal.device import repair
+    code = """from postseal.device.storage import repair
 repair.READ_RETRY_S, read = 0, repair._Pages._read_once
 repair._Pages._read_once = lambda pages, number: b"" if pages._file.name.endswith("-copy") else read(pages, number)
 print(*Device.inspect(home).conditions)"""
@@ -417,7 +418,7 @@ def test_a_read_fault_that_begins_during_a_repair_loses_nothing(home: Path, open
         device.send_all([Event("heartbeat", beat(n)) for n in range(11, 41)])
     send_and_die(home, 10)
     environment = with_bad_blocks(home / name, range(1, 10_000))
-    code = f"""from postseal.device import repair
+    code = f"""from postseal.device.storage import repair
 {ends}
 os.unsetenv("BAD_BLOCKS")
 wait = repair._wait_until_readable
@@ -435,7 +436,7 @@ def test_a_later_call_retries_the_last_unreadable_blocks(home: Path, opened: Ope
     with Device(home) as device:
         device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
     page = events_page(home / "device.db")
-    code = """from postseal.device import repair
+    code = """from postseal.device.storage import repair
 repair.measure_wait_s = lambda _: repair.READ_RETRY_S
 time.sleep = lambda _: os.unsetenv('BAD_BLOCKS')
 Device(home).outbox.entries("pending", limit=200)"""
@@ -465,7 +466,7 @@ def test_a_repair_that_cannot_start_keeps_a_damaged_wal(home: Path, opened: Open
     """Regression: closing the connection deleted the WAL, with all events after the damage."""
     send_and_die(home)
     scribble(home / "device.db-wal", 25)
-    with patch(f"postseal.device.{step}", side_effect=error), pytest.raises((DeviceError, KeyboardInterrupt)):
+    with patch(f"postseal.device.storage.{step}", side_effect=error), pytest.raises((DeviceError, KeyboardInterrupt)):
         opened(home).send("heartbeat", beat(61))
     assert pending(opened(home)) == list(range(1, 61))
 
@@ -477,7 +478,7 @@ def test_a_repair_that_cannot_start_keeps_a_damaged_wal(home: Path, opened: Open
 def test_a_damaged_wal_is_noticed_while_its_index_cannot_be_opened(home: Path, opened: Opened, fault: str, page: int):
     send_and_die(home)
     scribble(home / "device.db-wal", page, b"damage")
-    code = f"import sys\nfrom postseal.device import repair\n{fault}\nDevice.inspect(home)"
+    code = f"import sys\nfrom postseal.device.storage import repair\n{fault}\nDevice.inspect(home)"
     run_program(home, code, env=with_failing_calls("open64", "device.db-shm", count=2))
     assert pending(opened(home)) == list(range(1, 61))
 
@@ -518,7 +519,7 @@ def test_the_wait_for_a_read_fault_keeps_a_damaged_wal(
     if not is_connected:
         scribble(home / "device.db", 3)
     monkeypatch.setattr(repair, "READ_RETRY_S", 0)
-    monkeypatch.setattr("postseal.device.space.DiskSpace.spare_bytes", lambda *_: 0)
+    monkeypatch.setattr("postseal.device.storage.space.DiskSpace.spare_bytes", lambda *_: 0)
     monkeypatch.setattr(repair, "delete_damaged", lambda _: None)
     assert pending(device if is_connected else opened(home))
     assert (home / "damaged-1" / "device.db-wal").stat().st_size >= wal_bytes
@@ -529,7 +530,7 @@ def test_only_running_time_ends_the_wait_of_a_repair(home: Path, opened: Opened,
     """Regression: a step of the wall clock, or a night without power, gave up all events."""
     with Device(home) as device:
         device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
-    code = f"""from postseal.device import repair
+    code = f"""from postseal.device.storage import repair
 repair.READ_RETRY_S = 0
 Device.inspect(home)
 time.{clock} = lambda read=time.{clock}: read() + 3_600

@@ -21,11 +21,14 @@ from databases import copied
 from fleet import as_owner
 from postseal.cli import own_device
 from postseal.database.access import Access
-from postseal.device import Command, Device, DeviceError, background, batches, http, outbox, sync
-from postseal.device import home as home_module
+from postseal.device import Command, Device, DeviceError, background
 from postseal.device.enrolment import enrol
-from postseal.device.home import FileLock, Home
-from postseal.device.repair import PAGE, list_losses, record_gaps
+from postseal.device.network import http
+from postseal.device.sending import batches, outbox, sync
+from postseal.device.storage import home as home_module
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import FileLock
+from postseal.device.storage.repair import PAGE, list_losses, record_gaps
 from postseal.errors import NotEnrolled, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential

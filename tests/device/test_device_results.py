@@ -8,7 +8,8 @@ from unittest.mock import Mock
 import pytest
 from plane import Opened, Plane
 
-from postseal.device import Command, Device, commands, receive
+from postseal.device import Command, Device
+from postseal.device.receiving import commands, receive
 
 
 @pytest.fixture(autouse=True)

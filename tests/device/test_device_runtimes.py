@@ -24,9 +24,11 @@ import pytest
 from plane import Plane, send
 
 import postseal
-from postseal.device import Device, DeviceError, HomeUnusable, background, connection, database, logs, system
+from postseal.device import Device, DeviceError, HomeUnusable, background, logs, system
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
+from postseal.device.network import connection
+from postseal.device.storage import database
+from postseal.device.storage.home import Home
 from until import until
 
 SOURCE = Path(postseal.__file__).parent

@@ -8,10 +8,11 @@ import pytest
 from plane import BOOT_ID, Opened, Plane, beat, require_once, send
 
 from fleet import as_owner
-from postseal.device import Device, Event, EventConflict, EventInvalid, OutboxFull, Sent, Unreachable, outbox
-from postseal.device.batches import BATCH_EVENTS
-from postseal.device.http import HttpClient
-from postseal.device.responses import Response
+from postseal.device import Device, Event, EventConflict, EventInvalid, OutboxFull, Sent, Unreachable
+from postseal.device.network.http import HttpClient
+from postseal.device.network.responses import Response
+from postseal.device.sending import outbox
+from postseal.device.sending.batches import BATCH_EVENTS
 from postseal.errors import Reason, Refused
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind

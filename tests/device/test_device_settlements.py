@@ -12,7 +12,9 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, set_url
 
-from postseal.device import Command, Device, Unreachable, background, claims, dispatch, http, receive, settlements
+from postseal.device import Command, Device, Unreachable, background
+from postseal.device.network import http
+from postseal.device.receiving import claims, dispatch, receive, settlements
 from postseal.device.system import uptime_s
 from until import WAIT_LIMIT_S
 

@@ -15,9 +15,10 @@ from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, program, send, set_url
 
 from postseal.cli import own_device
-from postseal.device import Command, Device, Unreachable, background, claims, client
-from postseal.device.claims import Claim
-from postseal.device.commands import Handler
+from postseal.device import Command, Device, Unreachable, background, client
+from postseal.device.receiving import claims
+from postseal.device.receiving.claims import Claim
+from postseal.device.receiving.commands import Handler
 from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "zeus")
@@ -101,7 +102,7 @@ def test_an_exception_or_a_signal_starts_no_further_command(
 def test_an_exception_does_not_wait_for_a_slow_first_claim(
     device: Device, proxy: Proxy, may_end: threading.Event, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", 3_600.0)
     held = list[bytes]()
@@ -140,7 +141,7 @@ def test_a_block_that_cannot_wait_for_its_first_claim_says_so(
     device: Device, proxy: Proxy, may_end: threading.Event, monkeypatch: pytest.MonkeyPatch, path: bytes
 ):
     """Only a service that responds extends the wait."""
-    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", 3_600.0 if path == b"/v1/" else 0.0)
     held = list[bytes]()
@@ -154,7 +155,7 @@ def test_a_block_that_cannot_wait_for_its_first_claim_says_so(
 def test_a_block_without_commands_ends_at_once(device: Device, monkeypatch: pytest.MonkeyPatch, state: str):
     for name in ("SHUTDOWN_GRACE_S", "FIRST_CLAIM_WAIT_S"):
         monkeypatch.setattr(background, name, 3_600.0)
-    monkeypatch.setattr("postseal.device.home.LOCK_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.storage.home.LOCK_TIMEOUT_S", 3_600.0)
     if state == "offline":
         set_url(device, "http://127.0.0.1:1")
     with device._home.lock("receiving") if state.startswith("another") else nullcontext(), device.connected(print):
@@ -238,7 +239,7 @@ def test_a_run_that_is_stopped_during_a_recovery_says_why(
     proxy(hang)
     script = f"""
 from postseal.cli import own_device
-from postseal.device import connection, http
+from postseal.device.network import connection, http
 own_device.EXIT_WAIT_S = {WAIT_LIMIT_S}
 if {line!r} == "timed out":  # A closed connection stands in for a timeout.
     http.network_error = lambda host, _, **options: connection.network_error(host, TimeoutError(), **options)
@@ -329,7 +330,7 @@ def test_earlier_results_are_uploaded_although_claims_fail(plane: Plane, device:
 def test_the_first_claim_does_not_wait_for_earlier_results(
     plane: Plane, device: Device, proxy: Proxy, may_end: threading.Event, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
     plane.deliver("sensor", project="zeus")
     proxy(lambda request: (may_end.wait() and None) if b"/envelopes" in request else None)
     assert device.receive(lambda _: may_end.set()).handled == 1

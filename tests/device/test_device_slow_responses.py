@@ -10,9 +10,10 @@ import pytest
 from hostile import between, listening
 from plane import Opened, Plane, problems, send, set_url
 
-from postseal.device import Device, connection, status, system
-from postseal.device.home import Conditions
-from postseal.device.http import CLAIM_PATH, LARGE_BODY_BYTES, SMALL_REQUEST_BYTES, HttpClient
+from postseal.device import Device, status, system
+from postseal.device.network import connection
+from postseal.device.network.http import CLAIM_PATH, LARGE_BODY_BYTES, SMALL_REQUEST_BYTES, HttpClient
+from postseal.device.storage.conditions import Conditions
 from postseal.device.system import uptime_s
 from postseal.wire.envelope import BATCH_PATH
 

@@ -17,8 +17,9 @@ from plane import PROJECT, Plane, run_program, running_plane, set_url
 from databases import copied
 from disks import in_own_namespace, mounted, with_bad_blocks, with_failing_calls
 from postseal.database.access import Access
-from postseal.device import Device, Event, OutboxFull, SyncReport, enrolment, outbox
-from postseal.device.home import Home
+from postseal.device import Device, Event, OutboxFull, SyncReport, enrolment
+from postseal.device.sending import outbox
+from postseal.device.storage.home import Home
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
 
@@ -53,7 +54,7 @@ def fill(home: Path, events: list[Event]) -> int:
 
 def overfill(home: Path, events: list[Event]) -> int:
     """Leave no room for a copy of the outbox, as if another program had taken that room later."""
-    with patch("postseal.device.space.DiskSpace.measure_copy", return_value=0):
+    with patch("postseal.device.storage.space.DiskSpace.measure_copy", return_value=0):
         return fill(home, events)
 
 
@@ -259,7 +260,7 @@ def test_readable_events_leave_a_damaged_outbox_that_has_no_room_for_a_repair(
     if in_own_namespace(f"{__file__}::{request.node.name}"):
         return
     plane, count = plane.with_tenant(PROJECT, "zeus"), 750 if damaged == 600 else 1_500
-    with mounted(tmp_path / "disk", 16) as disk, patch("postseal.device.repair.READ_RETRY_S", 0.0):
+    with mounted(tmp_path / "disk", 16) as disk, patch("postseal.device.storage.repair.READ_RETRY_S", 0.0):
         plane.enrol(home := disk / "home", "sensor", PROJECT, "zeus")
         plane.operate(put_kind, NewKind(infer_schema([{"kind": LARGE.kind, **LARGE.data}])))
         with Device(home) as device:
@@ -289,7 +290,7 @@ def test_a_few_events_leave_a_damaged_outbox_if_no_empty_database_fits(
     """Regression: the repair began because the events would fit, and then stranded them."""
     if in_own_namespace(f"{__file__}::{request.node.name}"):
         return
-    with mounted(tmp_path / "disk", 4, inodes=100) as disk, patch("postseal.device.repair.READ_RETRY_S", 0.0):
+    with mounted(tmp_path / "disk", 4, inodes=100) as disk, patch("postseal.device.storage.repair.READ_RETRY_S", 0.0):
         enrol(plane, home := disk / "home")
         with Device(home) as device:
             device.send_all([SMALL] * 40)
@@ -318,7 +319,7 @@ def test_a_repair_needs_little_more_room_than_the_database(
     """Regression: the estimate for small events was too high, and a copy of reused pages was 40 % larger."""
     if in_own_namespace(f"{__file__}::{request.node.name}"):
         return
-    with mounted(tmp_path / "disk", 8) as disk, patch("postseal.device.repair.READ_RETRY_S", 0.0):
+    with mounted(tmp_path / "disk", 8) as disk, patch("postseal.device.storage.repair.READ_RETRY_S", 0.0):
         enrol(plane, home := disk / "home")
         with Device(home) as device:
             device.send_all([SMALL] * earlier)

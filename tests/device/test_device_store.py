@@ -16,7 +16,7 @@ import pytest
 from plane import Opened, Plane, beat, open_store, pending, program, run_program, send
 
 from postseal.device import Device, Event, HomeUnusable, NotEnrolled
-from postseal.device.database import create
+from postseal.device.storage.database import create
 from postseal.device.system import child_options
 from until import WAIT_LIMIT_S, until
 
@@ -160,7 +160,7 @@ def test_a_file_of_another_account_is_named(home: Path, name: str):
 
 def test_the_wal_stays_small(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
     for module in ("database", "store"):
-        monkeypatch.setattr(f"postseal.device.{module}.CHECKPOINT_BYTES", 100_000)
+        monkeypatch.setattr(f"postseal.device.storage.{module}.CHECKPOINT_BYTES", 100_000)
     send(device, *range(1, 31))
     assert (home / "device.db-wal").stat().st_size < 200_000
 
@@ -173,7 +173,7 @@ def test_threads_write_in_the_order_of_their_arrival(device: Device, monkeypatch
         with device._store.transaction(durable=False):
             order.append(number)
 
-    monkeypatch.setattr("postseal.device.store.STALLED_S", WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.storage.store.STALLED_S", WAIT_LIMIT_S)
     with ThreadPoolExecutor(20) as threads, device._store.transaction():
         for number in range(20):
             threads.submit(write, number)
@@ -182,8 +182,8 @@ def test_threads_write_in_the_order_of_their_arrival(device: Device, monkeypatch
 
 
 def test_a_thread_that_hangs_is_not_called_another_process(device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("postseal.device.store.STALLED_S", 0.01)
-    monkeypatch.setattr("postseal.device.store.BUSY_TIMEOUT_S", 0)
+    monkeypatch.setattr("postseal.device.storage.store.STALLED_S", 0.01)
+    monkeypatch.setattr("postseal.device.storage.store.BUSY_TIMEOUT_S", 0)
     with ThreadPoolExecutor() as threads, device._store.transaction():
         assert "locked by another thread" in str(threads.submit(device._store.require_writable).exception())
 
@@ -251,8 +251,8 @@ def test_a_sync_does_not_read_all_projects_for_each_project(
     """Regression: the first sync of a thousand projects took minutes."""
     projects, statements = [f"p{number}" for number in range(15)], list[str]()
     service.with_tenant(*projects).enrol(tmp_path / "home", "sensor", *projects)
-    monkeypatch.setattr("postseal.device.database.VERIFY_INTERVAL_S", WAIT_LIMIT_S)
-    monkeypatch.setattr("postseal.device.sync.POLL_S", WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.storage.database.VERIFY_INTERVAL_S", WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.sending.sync.POLL_S", WAIT_LIMIT_S)
     device = opened(tmp_path / "home")
     device.send_all(Event("heartbeat", beat(1), project=project) for project in projects)
     device._store._connection.set_trace_callback(statements.append)
@@ -265,7 +265,7 @@ def test_a_project_that_is_damaged_while_the_device_runs_is_repaired(
     home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, then: str
 ):
     """A write that skips the projects must not make their damage part of the checksum."""
-    monkeypatch.setattr("postseal.device.database.VERIFY_INTERVAL_S", WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.storage.database.VERIFY_INTERVAL_S", WAIT_LIMIT_S)
     store = (device := opened(home))._store
     store._connection.execute("UPDATE streams SET open = 0")  # Like a page that was read again from a bad disk.
     store.write("UPDATE device SET contact_ms = 1", durable=False)

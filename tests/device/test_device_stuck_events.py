@@ -17,9 +17,11 @@ from hostile import answer, between, forward, listening, problem
 from intercepting import BATCH, PAGE, refusing, sync_repeatedly, through
 from plane import WINDOW, Opened, Plane, beat, send, set_url, set_window
 
-from postseal.device import Device, Event, Unreachable, batches, http, sender, sync
+from postseal.device import Device, Event, Unreachable
 from postseal.device.identity import read_identity
-from postseal.device.responses import LONGEST_PAUSE_S
+from postseal.device.network import http
+from postseal.device.network.responses import LONGEST_PAUSE_S
+from postseal.device.sending import batches, sender, sync
 from postseal.errors import OutboxFull
 from postseal.wire.envelope import unwrap
 from until import until
@@ -445,7 +447,7 @@ def test_upkeep_that_timed_out_is_not_repeated_at_once(
     device.sync()
     device._store.write("UPDATE device SET credential_renews_ms = 0")
     clock = SimpleNamespace(monotonic=lambda: 1e9, time_ns=time.time_ns)
-    for module in ("sender", "sync", "identity", "http"):
+    for module in ("sending.sender", "sending.sync", "identity", "network.http"):
         monkeypatch.setattr(f"postseal.device.{module}.time", clock)
 
     def time_out(_body: bytes) -> bytes:

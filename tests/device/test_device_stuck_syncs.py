@@ -12,8 +12,10 @@ from hostile import answer, between, listening, problem
 from plane import Opened, Plane, send, set_url
 from several_projects import FORBIDDEN, PROJECTS, projects_in
 
-from postseal.device import Command, Device, Unreachable, background, batches, sender, sync, workers
-from postseal.device.home import GIVE_WAY_S, FileLock
+from postseal.device import Command, Device, Unreachable, background, workers
+from postseal.device.sending import batches, sender, sync
+from postseal.device.storage.home import GIVE_WAY_S
+from postseal.device.storage.locks import FileLock
 from until import until
 
 UNAVAILABLE = answer("503 X", problem("unavailable", retryable=True))
@@ -23,7 +25,7 @@ UNAVAILABLE = answer("503 X", problem("unavailable", retryable=True))
 def test_hanging_upkeep_delays_neither_events_nor_commands(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: str
 ):
-    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     monkeypatch.setattr(background, "MAX_WAIT_S", 0)
     monkeypatch.setattr(sync, "KINDS_INTERVAL_S", 0.0)
@@ -51,7 +53,7 @@ def test_hanging_upkeep_delays_neither_events_nor_commands(
 
 
 def test_hanging_upkeep_delays_only_the_first_sync(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(workers, "SLOW_UPKEEP_S", 0.01)
     device._workers.upkeep._wait_s, may_end = 0.05, threading.Event()
 
@@ -148,7 +150,7 @@ def test_a_request_that_hangs_delays_no_other_project(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, stuck: tuple[str, ...]
 ):
     """The other project's events appear while the requests hang, and one of its own requests is lost."""
-    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     monkeypatch.setattr(sync, "POLL_S", 0.02)
     hanging, may_end, losses = set[str](), threading.Event(), [b""]
@@ -212,7 +214,7 @@ def test_a_sync_without_progress_lets_another_process_take_the_lock(
     """Regression: a process with a stalled network took the lock again at once, so a healthy one sent nothing."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time=time.time, time_ns=time.time_ns)
     monkeypatch.setattr(sync, "stamp", lambda _path: setattr(clock, "now_s", clock.now_s + 1))  # Each sync takes time.
-    for module in ("sender", "sync", "home"):
+    for module in ("sending.sender", "sending.sync", "storage.home", "storage.files", "storage.locks"):
         monkeypatch.setattr(f"postseal.device.{module}.time", clock)
     syncer, stop, gaps = device._workers.syncer, threading.Event(), list[tuple[float, bool]]()
     lock = FileLock(device._home.root / "syncing")
@@ -245,7 +247,7 @@ def test_projects_that_fail_differently_share_their_advice(plane: Plane, device:
 def test_a_sync_does_not_wait_for_a_later_event_that_hangs(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(sync, "POLL_S", 0.02)
     hangs, may_end = threading.Event(), threading.Event()
 
@@ -284,7 +286,7 @@ def test_a_stuck_project_stops_no_upkeep_of_an_idle_project(
     monkeypatch.setattr(sync, "RECHECK_INTERVAL_S", 0.0)
     monkeypatch.setattr(sync, "RECONCILE_INTERVAL_S", 0.0)
     monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0.0)
-    monkeypatch.setattr("postseal.device.http.SLOW_UPKEEP_S", 0 if fault == "slow check" else 600)
+    monkeypatch.setattr("postseal.device.network.http.SLOW_UPKEEP_S", 0 if fault == "slow check" else 600)
     paths = list[str]()
 
     def refuse(request: bytes) -> bytes | None:

@@ -12,10 +12,12 @@ from typing import Any
 import pytest
 from plane import WINDOW, Plane, beat, set_url
 
-from postseal.device import Device, Event, Unreachable, batches, connection, http, sender, sync
-from postseal.device.events import PendingEvent
+from postseal.device import Device, Event, Unreachable
 from postseal.device.identity import StoredSession
-from postseal.device.responses import foreign_response
+from postseal.device.network import connection, http
+from postseal.device.network.responses import foreign_response
+from postseal.device.sending import batches, sender, sync
+from postseal.device.sending.events import PendingEvent
 from postseal.wire.envelope import unwrap
 
 LARGE = Event("acme.note", {"text": "x" * 20_000})
@@ -122,7 +124,7 @@ def test_losses_add_up_although_each_restart_resets_the_clock(
     cron.duration_s = large_takes(math.inf)
     monkeypatch.setattr(StoredSession, "on_contact", on_contact)
     monkeypatch.setattr(sender, "MIN_LOSSES", 2)
-    for module in ("sender", "identity"):
+    for module in ("sending.sender", "identity"):
         monkeypatch.setattr(f"postseal.device.{module}.time", cron)
     monkeypatch.setattr(cron, "time_ns", lambda: clock_s * 10**9)
     for _ in range(5):

@@ -18,8 +18,8 @@ from test_device_calls import SECRET, calling, client_of
 
 from certificates import make_authority
 from postseal.device import Unreachable
-from postseal.device.connection import network_error
-from postseal.device.http import HttpClient, Session
+from postseal.device.network.connection import network_error
+from postseal.device.network.http import HttpClient, Session
 from until import WAIT_LIMIT_S, until
 
 
@@ -85,7 +85,7 @@ def test_the_handshake_of_a_replaced_tls_context_can_be_aborted(monkeypatch: pyt
     monkeypatch.setattr(
         ssl, "create_default_context", partial(type("Replaced", (SSLContext,), {}), ssl.PROTOCOL_TLS_CLIENT)
     )
-    monkeypatch.setattr("postseal.device.connection.HANDSHAKE_TIMEOUT_S", 2 * WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.network.connection.HANDSHAKE_TIMEOUT_S", 2 * WAIT_LIMIT_S)
     started_s = time.monotonic()
     with (
         listening(lambda connection: connection.recv(1) and client.abort()) as port,

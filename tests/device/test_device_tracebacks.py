@@ -21,10 +21,10 @@ from ports import free_port
 from postseal.consumer import AsyncCommands, AsyncFeed, Commands, Feed, Trimmed
 from postseal.delivery.push.secrets import SignatureInvalid, Verifier
 from postseal.device import Device, system
-from postseal.device.commands import call_handler
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
 from postseal.device.identity import read_identity
+from postseal.device.receiving.commands import call_handler
+from postseal.device.storage.home import Home
 from postseal.device.workers import log_internal
 from postseal.errors import PostsealError
 from postseal.receiver import EnvelopeKeys, fetch_key_set

@@ -16,8 +16,10 @@ from plane import Opened, Plane, beat, program, require_once, send, set_url
 from disks import in_own_namespace, mounted, read_only
 from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull, system
 from postseal.device.enrolment import enrol
-from postseal.device.home import DISK_ADVICE, FileLock, Home
 from postseal.device.identity import read_identity
+from postseal.device.storage.files import DISK_ADVICE
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import FileLock
 from postseal.errors import RequestLost
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
@@ -176,7 +178,7 @@ def test_damage_on_a_read_only_disk_is_named(plane: Plane, tmp_path: Path, monke
         file.write_bytes(content)
         with read_only(disk), Device(disk / "home") as device:
             with monkeypatch.context() as patched, suppress(HomeUnusable):
-                patched.setattr("postseal.device.sender.post_batch", Mock(side_effect=RequestLost("reset")))
+                patched.setattr("postseal.device.sending.sender.post_batch", Mock(side_effect=RequestLost("reset")))
                 device.sync(retry_for_s=0)
             with pytest.raises(HomeUnusable, match=r"is damaged.*events may wait.*another disk"):
                 device.sync(retry_for_s=0)
@@ -277,7 +279,7 @@ def test_a_backlog_leaves_an_unwritable_outbox_under_a_rate_limit(
     plane: Plane, device: Device, home: Path, monkeypatch: pytest.MonkeyPatch, runs: int, retry_for_s: float
 ):
     """Regression: each process began with the first event again, and stopped at the rate limit."""
-    monkeypatch.setattr("postseal.device.batches.BATCH_EVENTS", 2)
+    monkeypatch.setattr("postseal.device.sending.batches.BATCH_EVENTS", 2)
     batches, limited = list[bytes](), answer("429 No", problem("sync_rate_limited", retryable=True))
 
     def limit(request: bytes) -> bytes | None:
@@ -300,7 +302,7 @@ def test_a_backlog_leaves_an_unwritable_outbox_under_a_rate_limit(
 def test_an_unwritable_outbox_sends_the_events_above_a_raised_floor(
     plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.device.batches.BATCH_EVENTS", 4)
+    monkeypatch.setattr("postseal.device.sending.batches.BATCH_EVENTS", 4)
     for numbers in (range(1, 6), range(6, 20)):
         with Device(home) as device:
             send(device, *numbers)
@@ -314,7 +316,7 @@ def test_an_unwritable_outbox_sends_the_events_above_a_raised_floor(
 def test_an_unwritable_outbox_skips_no_events_that_a_clone_has_replaced(
     plane: Plane, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared: int
 ):
-    monkeypatch.setattr("postseal.device.batches.BATCH_EVENTS", 2)
+    monkeypatch.setattr("postseal.device.sending.batches.BATCH_EVENTS", 2)
     with Device(home) as device:
         send(device, *range(1, shared + 1))
     with Device(shutil.copytree(home, tmp_path / "clone")) as clone, Device(home) as device:
@@ -459,7 +461,7 @@ def test_a_full_disk_does_not_hide_a_settlement_that_keeps_failing(
         return
     caplog.set_level("INFO", "postseal.device")
     monkeypatch.setattr("postseal.device.background.MAX_WAIT_S", 0)
-    monkeypatch.setattr("postseal.device.receive.RETRY_PAUSE_S", 0.0)
+    monkeypatch.setattr("postseal.device.receiving.receive.RETRY_PAUSE_S", 0.0)
     lost = list[bytes]()
     firewall = between(plane.url, lambda request: lost.append(request) or b"" if b"/settle" in request else None)
     with mounted(tmp_path / "disk", 2) as disk, listening(firewall) as port:
@@ -564,6 +566,8 @@ def run_receive(home: Path) -> subprocess.CompletedProcess[str]:
 def test_the_status_through_a_read_only_view_points_to_the_writable_mount(home: Path, monkeypatch: pytest.MonkeyPatch):
     """Regression: it stated that a healthy device stores no events and runs no commands."""
     monkeypatch.setattr(system, "find_write_errno", lambda _: errno.EROFS)
-    monkeypatch.setattr("postseal.device.store.Store.require_writable", Mock(side_effect=HomeUnusable("read-only")))
+    monkeypatch.setattr(
+        "postseal.device.storage.store.Store.require_writable", Mock(side_effect=HomeUnusable("read-only"))
+    )
     [condition] = Device.inspect(home).conditions
     assert "writable mount of its home, check the status there. Otherwise it stores no new events" in condition.text

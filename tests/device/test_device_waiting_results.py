@@ -14,12 +14,13 @@ from plane import PROJECT, Opened, Plane, run_program
 
 from disks import in_own_namespace, mounted, with_bad_blocks
 from postseal.consumer import Commands
-from postseal.device import Command, Device, DeviceError, HomeUnusable, OutboxFull, results
-from postseal.device.events import Event
-from postseal.device.home import Home
+from postseal.device import Command, Device, DeviceError, HomeUnusable, OutboxFull
 from postseal.device.identity import read_identity
-from postseal.device.space import DiskSpace
-from postseal.device.store import Store
+from postseal.device.receiving import results
+from postseal.device.sending.events import Event
+from postseal.device.storage.home import Home
+from postseal.device.storage.space import DiskSpace
+from postseal.device.storage.store import Store
 from postseal.wire.payload import MAX_VALUE_BYTES
 
 

@@ -17,8 +17,10 @@ from plane import PROJECT, Plane, send, set_url
 
 from fleet import issue
 from postseal.consumer import Feed
-from postseal.device import Device, Unreachable, http, identity, report, responses, sender, sync
+from postseal.device import Device, Unreachable, identity, report
 from postseal.device.identity import read_identity
+from postseal.device.network import http, responses
+from postseal.device.sending import sender, sync
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -67,7 +69,7 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
     clock = SimpleNamespace(
         monotonic=time.monotonic, time=lambda: now() + shift_s, time_ns=lambda: now_ns() + shift_s * 10**9
     )
-    for module in ("sender", "outbox", "identity"):
+    for module in ("sending.sender", "sending.outbox", "identity"):
         monkeypatch.setattr(f"postseal.device.{module}.time", clock)
 
     def refuses(request: bytes) -> bool:

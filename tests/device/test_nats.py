@@ -38,9 +38,10 @@ from postseal.delivery.destinations import NewDestination, create_destination
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.push.secrets import Scheme, Verifier, for_receiver, load_deployment_key, make_secret
-from postseal.device import Device, Unreachable, http
-from postseal.device import nats as device_nats
-from postseal.device.connection import Connection, LoginRefused
+from postseal.device import Device, Unreachable
+from postseal.device.network import http
+from postseal.device.network import nats as device_nats
+from postseal.device.network.connection import Connection, LoginRefused
 from postseal.errors import AdminError, DeviceError, StartupError
 from postseal.http import nats as inbound
 from postseal.http.app import App

@@ -24,7 +24,7 @@ from ports import free_port
 from postseal.consumer import Feed
 from postseal.database.access import Access
 from postseal.device import Device
-from postseal.device.http import HttpClient, Session
+from postseal.device.network.http import HttpClient, Session
 from postseal.wire.identity import generate_credential
 from until import until
 

@@ -15,7 +15,7 @@ def test_the_table_lists_exactly_the_logged_events() -> None:
     rows, _, _ = behind.partition("\n\n")
     named = [name for row in rows.splitlines() for name in re.findall("`([^`]+)`", row.split(" | ")[0])]
     # The clients log sentences for their applications, not event names.
-    files = [path for path in (tables.ROOT / "src").rglob("*.py") if path.parent.name not in ("device", "consumer")]
+    files = [path for path in (tables.ROOT / "src").rglob("*.py") if not {"device", "consumer"} & {*path.parts[-3:-1]}]
     logged = {event for path in files for event in events_of(path)}
     assert sorted(named) == sorted(logged)
 

@@ -33,9 +33,9 @@ from ports import free_port
 from postseal.consumer import AsyncFeed, Closed, Commands, Event, Expired, Feed, Missing, Refused, Trimmed, Unavailable
 from postseal.consumer import feed as feed_module
 from postseal.consumer.transport import Transport
-from postseal.device import http
-from postseal.device.http import HttpClient
-from postseal.device.responses import Response
+from postseal.device.network import http
+from postseal.device.network.http import HttpClient
+from postseal.device.network.responses import Response
 from postseal.errors import RequestLost
 from postseal.feed.events import FeedReader
 from postseal.http.routing import ApiRequest
@@ -227,7 +227,7 @@ def test_a_burst_of_commands_loads_the_ca_certificates_once(
     monkeypatch: pytest.MonkeyPatch, context_type: type[ssl.SSLContext], cache_s: int, loads: int
 ):
     """Regression: 200 concurrent calls took 10 s of CPU time, and stalled the event loop."""
-    monkeypatch.setattr("postseal.device.connection.TLS_CACHE_S", cache_s)
+    monkeypatch.setattr("postseal.device.network.connection.TLS_CACHE_S", cache_s)
     monkeypatch.setattr(ssl, "create_default_context", load := Mock(return_value=context_type(ssl.PROTOCOL_TLS_CLIENT)))
     with (
         Commands("https://127.0.0.1:1", "credential", "apollo", retry_for_s=0) as commands,
@@ -419,7 +419,7 @@ def test_closing_does_not_wait_for_a_frozen_service(
 ):
     """Each of two requests waited 30 s."""
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3600)
-    monkeypatch.setattr("postseal.device.connection.HANDSHAKE_TIMEOUT_S", 3600)
+    monkeypatch.setattr("postseal.device.network.connection.HANDSHAKE_TIMEOUT_S", 3600)
     monkeypatch.setattr(feed_module, "CLOSE_TIMEOUT_S", 0.05)
     monkeypatch.setattr(Feed, "_has_unsaved_ack", lambda _: True)
     with ThreadPoolExecutor(1) as thread, socket.create_server(("127.0.0.1", 0)) as frozen:

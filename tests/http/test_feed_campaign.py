@@ -24,8 +24,8 @@ from feed_project import TASK
 from fleet import Device, enrol, issue, payload_of
 from ports import free_port
 from postseal.database.access import Access
-from postseal.device.http import HttpClient, Session
-from postseal.device.responses import Response
+from postseal.device.network.http import HttpClient, Session
+from postseal.device.network.responses import Response
 from postseal.errors import Unreachable
 from until import until
 

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from postseal.device.sender import BLOCKED, explain_blocked
+from postseal.device.sending.sender import BLOCKED, explain_blocked
 from postseal.errors import REASONS_OF_ENVELOPES, Reason
 from postseal.rules.sending import RefusalAction, choose_action
 

@@ -23,7 +23,7 @@ from postseal import logs
 from postseal.database.access import open_access
 from postseal.device import Device, DeviceError
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
+from postseal.device.storage.home import Home
 from postseal.settings import load_settings
 
 TENANT, PROJECT = "demo", "main"

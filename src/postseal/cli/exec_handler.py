@@ -19,8 +19,9 @@ from typing import IO
 
 from postseal.cli.output import record, say
 from postseal.device import Command, Reject, system
-from postseal.device.commands import Handler, HandlerUnusable
-from postseal.device.home import CODE_VARIABLE, HOME_VARIABLE, Home, file_error
+from postseal.device.receiving.commands import Handler, HandlerUnusable
+from postseal.device.storage.files import file_error
+from postseal.device.storage.home import CODE_VARIABLE, HOME_VARIABLE, Home
 from postseal.device.system import start_timer
 from postseal.errors import DeviceError
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES

@@ -500,7 +500,7 @@ class RemoteService:
 
     def __init__(self, url: str, credential_file: Path | None, tenant: str | None, project: str | None = None) -> None:
         from postseal.consumer.transport import Transport  # noqa: PLC0415 - local commands start faster without it
-        from postseal.device.http import is_allowed_url  # noqa: PLC0415 - the same
+        from postseal.device.network.http import is_allowed_url  # noqa: PLC0415 - the same
 
         if not (_is_token(url) and is_allowed_url(url, allow_http=True)):
             fail("the URL of the service is not valid: write https://host[:port]")

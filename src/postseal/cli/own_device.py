@@ -27,21 +27,23 @@ from postseal import tracing
 from postseal.cli import ON_DEVICE, REPEATED_OPTION, exec_handler
 from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
-from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
-from postseal.device.commands import Handler
-from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
-from postseal.device.home import CODE_VARIABLE, TRANSPORT, Condition, Home, condition_log, read_stamp_age_s
-from postseal.device.http import HttpClient, Session, is_allowed_url
 from postseal.device.identity import Identity, KeyStore, read_identity
 from postseal.device.logs import name_projects
-from postseal.device.repair import can_repair, list_losses
+from postseal.device.network.http import HttpClient, Session, is_allowed_url
+from postseal.device.receiving.claims import MAX_WAIT_S
+from postseal.device.receiving.commands import Handler
+from postseal.device.receiving.results import WAITING, Results
 from postseal.device.report import NO_RECEIVER, START_ADVICE, send_fault_from_snapshot
-from postseal.device.results import WAITING, Results
-from postseal.device.sender import explain_blocked, rejected_condition
+from postseal.device.sending.sender import explain_blocked, rejected_condition
 from postseal.device.status import LATENCY, SYNC_ADVICE
-from postseal.device.store import Store
+from postseal.device.storage.conditions import TRANSPORT, Condition, condition_log
+from postseal.device.storage.database import Unrepairable
+from postseal.device.storage.files import read_stamp_age_s
+from postseal.device.storage.home import CODE_VARIABLE, Home
+from postseal.device.storage.repair import can_repair, list_losses
+from postseal.device.storage.store import Store
 from postseal.device.system import start_timer
 from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Reason, Unreachable
 from postseal.private_files import exists, open_private
@@ -156,7 +158,7 @@ def _become_owner(args: Namespace) -> None:
     load_lazy_modules()  # The owner may have no access to root's Python.
     if os.environ.get("POSTSEAL_DEVICE_NATS"):
         with suppress(ImportError):  # The device reports a missing library.
-            import_module("postseal.device.nats")
+            import_module("postseal.device.network.nats")
             import_module("nats.aio.client")
     for change in (partial(os.setgroups, groups), partial(os.setgid, groups[0]), partial(os.setuid, uid)):
         with suppress(OSError):  # A confined root lacks the right, or its user namespace lacks the id.

@@ -14,8 +14,8 @@ from msgspec import Raw, Struct, to_builtins
 from msgspec.json import encode
 
 from postseal.consumer.transport import Transport, cancellation, log
-from postseal.device.connection import TlsCache
-from postseal.device.failover import LastResponse
+from postseal.device.network.connection import TlsCache
+from postseal.device.network.failover import LastResponse
 from postseal.errors import (
     PATTERNS,
     PostsealError,

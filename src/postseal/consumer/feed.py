@@ -20,8 +20,8 @@ from msgspec import Struct
 
 from postseal.consumer.events import Cursor, Event, Missing, Verifier
 from postseal.consumer.transport import Transport, log, require_names
-from postseal.device.failover import LastResponse
-from postseal.device.http import upkeep_pause_s
+from postseal.device.network.failover import LastResponse
+from postseal.device.network.http import upkeep_pause_s
 from postseal.device.system import call_within
 from postseal.errors import REPEATED_PAGE, Refused, Unavailable, Unreachable, require_type
 from postseal.sensitive import hides_locals

@@ -17,11 +17,11 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from postseal.device.connection import TlsCache
-from postseal.device.failover import MAX_ADDRESSES, LastResponse
-from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.logs import get_logger
-from postseal.device.responses import ForeignResponse, Response, Throttled
+from postseal.device.network.connection import TlsCache
+from postseal.device.network.failover import MAX_ADDRESSES, LastResponse
+from postseal.device.network.http import Backoff, HttpClient, Session, is_allowed_url
+from postseal.device.network.responses import ForeignResponse, Response, Throttled
 from postseal.errors import (
     INVALID_JSON,
     RETRIES,

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from postseal.device.claims import MAX_WAIT_S
-from postseal.device.commands import Command, Handlers, call_handler
-from postseal.device.dispatch import ReceiveReport
-from postseal.device.home import HomeReplaced
-from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import is_waiting_for_keyring, read_identity
 from postseal.device.logs import log
-from postseal.device.outbox import Outbox
-from postseal.device.store import Store
+from postseal.device.network.http import Backoff, HttpClient
+from postseal.device.receiving.claims import MAX_WAIT_S
+from postseal.device.receiving.commands import Command, Handlers, call_handler
+from postseal.device.receiving.dispatch import ReceiveReport
+from postseal.device.sending.outbox import Outbox
+from postseal.device.storage.locks import HomeReplaced
+from postseal.device.storage.store import Store
 from postseal.device.system import forward_exit, is_interruption, start_timer
 from postseal.device.workers import Workers, log_internal
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Unavailable, Unreachable

@@ -15,18 +15,6 @@ from typing import Any, Final, Self, TypeVar, cast
 from weakref import finalize
 
 from postseal.device import background, system
-from postseal.device.claims import MAX_WAIT_S
-from postseal.device.commands import Handlers
-from postseal.device.dispatch import ReceiveReport
-from postseal.device.events import Event, Sent
-from postseal.device.home import (
-    TENANT_VARIABLE,
-    Home,
-    HomeReplaced,
-    IdentityChanged,
-    file_error,
-)
-from postseal.device.http import Backoff
 from postseal.device.identity import (
     KEYRING_ADVICE,
     NO_DEVICE,
@@ -36,13 +24,21 @@ from postseal.device.identity import (
     read_identity,
 )
 from postseal.device.logs import log
-from postseal.device.outbox import MAX_PENDING, Outbox
+from postseal.device.network.http import Backoff
+from postseal.device.network.responses import LONGEST_PAUSE_S
+from postseal.device.receiving.claims import MAX_WAIT_S
+from postseal.device.receiving.commands import Handlers
+from postseal.device.receiving.dispatch import ReceiveReport
+from postseal.device.receiving.results import Results
 from postseal.device.report import read_version
-from postseal.device.responses import LONGEST_PAUSE_S
-from postseal.device.results import Results
-from postseal.device.sender import BLOCKED, SyncReport
+from postseal.device.sending.events import Event, Sent
+from postseal.device.sending.outbox import MAX_PENDING, Outbox
+from postseal.device.sending.sender import BLOCKED, SyncReport
 from postseal.device.status import INTERRUPTED_ADVICE, Status, read_saved_status, read_status
-from postseal.device.store import Store
+from postseal.device.storage.files import file_error
+from postseal.device.storage.home import TENANT_VARIABLE, Home
+from postseal.device.storage.locks import HomeReplaced, IdentityChanged
+from postseal.device.storage.store import Store
 from postseal.device.system import start_timer
 from postseal.device.workers import Workers
 from postseal.errors import (

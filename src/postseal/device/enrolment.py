@@ -15,10 +15,6 @@ from uuid import uuid4
 
 import msgspec
 
-from postseal.device.database import create
-from postseal.device.events import EventWriter, readdress
-from postseal.device.home import Home, IdentityChanged, stamp, translate_disk_errors
-from postseal.device.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     EARLIER_KEYS,
     KEY_PROBLEMS,
@@ -33,17 +29,23 @@ from postseal.device.identity import (
     renewal_time_ms,
 )
 from postseal.device.logs import log, name_projects
-from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
-from postseal.device.repair import PAGE, can_repair, discard_snapshot
-from postseal.device.responses import ForeignResponse, Response, advise_on_request, is_outage, naming_request
-from postseal.device.results import Results, write_waiting
-from postseal.device.sender import explain_blocked, read_stream, settle_duplicates
-from postseal.device.settlements import SETTLE_PATH, confirm_settlements
-from postseal.device.space import advise_on_copy
-from postseal.device.store import Store, retry_repaired
-from postseal.device.sync import Syncer
+from postseal.device.network.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
+from postseal.device.network.responses import ForeignResponse, Response, advise_on_request, is_outage, naming_request
+from postseal.device.receiving.results import Results, write_waiting
+from postseal.device.receiving.settlements import SETTLE_PATH, confirm_settlements
+from postseal.device.receiving.trust import fetch_keyset
+from postseal.device.sending.events import EventWriter, readdress
+from postseal.device.sending.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
+from postseal.device.sending.sender import explain_blocked, read_stream, settle_duplicates
+from postseal.device.sending.sync import Syncer
+from postseal.device.storage.database import create
+from postseal.device.storage.files import stamp, translate_disk_errors
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import IdentityChanged
+from postseal.device.storage.repair import PAGE, can_repair, discard_snapshot
+from postseal.device.storage.space import advise_on_copy
+from postseal.device.storage.store import Store, retry_repaired
 from postseal.device.system import call_within
-from postseal.device.trust import fetch_keyset
 from postseal.errors import (
     PATTERNS,
     DeviceError,

@@ -20,21 +20,14 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from postseal.device.home import (
-    DISK_ADVICE,
-    OWNER_ADVICE,
-    Home,
-    IdentityChanged,
-    file_error,
-    read_file,
-    reraise_interrupt,
-    stamp,
-)
-from postseal.device.http import FIRST_EXTENDED_STEP, NEW_CODE, HttpClient, Session
 from postseal.device.logs import log
-from postseal.device.repair import Row, select_all
-from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request
-from postseal.device.store import Store, retry_repaired
+from postseal.device.network.http import FIRST_EXTENDED_STEP, NEW_CODE, HttpClient, Session
+from postseal.device.network.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request
+from postseal.device.storage.files import DISK_ADVICE, OWNER_ADVICE, file_error, read_file, reraise_interrupt, stamp
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import IdentityChanged
+from postseal.device.storage.repair import Row, select_all
+from postseal.device.storage.store import Store, retry_repaired
 from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
 from postseal.errors import (
     DeviceError,

@@ -16,13 +16,14 @@ from typing import Final
 import msgspec
 
 from postseal.device import system
-from postseal.device.handling import expire_markers
-from postseal.device.home import ABANDONED_S, KEY_CODES, Home
-from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import REFUSALS, Identity, KeyStore, Renewer, read_identity
-from postseal.device.outbox import Outbox, Stream
-from postseal.device.repair import list_losses, read_snapshot
-from postseal.device.store import Locked, Store
+from postseal.device.network.http import HttpClient, upkeep_pause_s
+from postseal.device.receiving.watcher import expire_markers
+from postseal.device.sending.outbox import Outbox, Stream
+from postseal.device.storage.conditions import ABANDONED_S, KEY_CODES
+from postseal.device.storage.home import Home
+from postseal.device.storage.repair import list_losses, read_snapshot
+from postseal.device.storage.store import Locked, Store
 from postseal.errors import (
     DeviceError,
     HomeUnusable,

@@ -12,30 +12,24 @@ from typing import Final
 import msgspec
 
 from postseal.device import system
-from postseal.device.claims import DELAY_SHOWN_S
-from postseal.device.database import disk_full
-from postseal.device.dispatch import full_of_results_condition
-from postseal.device.handling import check_handlers
-from postseal.device.home import (
-    INODE_ADVICE,
-    SPACE_ADVICE,
-    UPKEEP_SUBJECTS,
-    Condition,
-    Conditions,
-    FileLock,
-    Home,
-    condition_log,
-)
-from postseal.device.http import NEW_CODE
 from postseal.device.identity import REFUSALS, Identity, KeyStore, read_identity
 from postseal.device.logs import name_projects
-from postseal.device.outbox import Outbox, Stream
-from postseal.device.repair import past_repairs
+from postseal.device.network.http import NEW_CODE
+from postseal.device.receiving.claims import DELAY_SHOWN_S
+from postseal.device.receiving.dispatch import full_of_results_condition
+from postseal.device.receiving.results import WAITING
+from postseal.device.receiving.watcher import check_handlers
 from postseal.device.report import read_saved_state
-from postseal.device.results import WAITING
-from postseal.device.sender import rejected_condition
-from postseal.device.space import RESERVE_BYTES
-from postseal.device.store import Store
+from postseal.device.sending.outbox import Outbox, Stream
+from postseal.device.sending.sender import rejected_condition
+from postseal.device.storage.conditions import UPKEEP_SUBJECTS, Condition, Conditions, condition_log
+from postseal.device.storage.database import disk_full
+from postseal.device.storage.files import INODE_ADVICE, SPACE_ADVICE
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import FileLock
+from postseal.device.storage.repair import past_repairs
+from postseal.device.storage.space import RESERVE_BYTES
+from postseal.device.storage.store import Store
 from postseal.errors import (
     NEXT_RUN_RETRIES,
     RETRIES,

@@ -8,20 +8,22 @@ from functools import partial
 from typing import Final
 
 from postseal import tracing
-from postseal.device.home import TRANSPORT, Home, IdentityChanged
-from postseal.device.http import SLOW_UPKEEP_S, HttpClient
 from postseal.device.identity import KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.logs import log
-from postseal.device.outbox import Outbox
-from postseal.device.receive import Receiver
+from postseal.device.network.http import SLOW_UPKEEP_S, HttpClient
+from postseal.device.receiving.receive import Receiver
+from postseal.device.receiving.results import Results
+from postseal.device.receiving.trust import TrustedKeys
 from postseal.device.report import Reporter
-from postseal.device.results import Results
-from postseal.device.sender import SyncReport
+from postseal.device.sending.outbox import Outbox
+from postseal.device.sending.sender import SyncReport
+from postseal.device.sending.sync import Syncer
 from postseal.device.status import Latency, StatusLog
-from postseal.device.store import Store
-from postseal.device.sync import Syncer
+from postseal.device.storage.conditions import TRANSPORT
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import IdentityChanged
+from postseal.device.storage.store import Store
 from postseal.device.system import is_running, start_timer
-from postseal.device.trust import TrustedKeys
 from postseal.errors import DeviceError, NotEnrolled, Unreachable
 from postseal.wire.report import ReportReceipt
 
@@ -53,7 +55,7 @@ class Workers:
         session.on_latency = Latency(home.conditions).on_response
         connect, self._uses_nats = partial(HttpClient, session), bool(nats)
         if nats:
-            from postseal.device.nats import Fallback, NatsClient  # noqa: PLC0415 - asyncio slows the start
+            from postseal.device.network.nats import Fallback, NatsClient  # noqa: PLC0415 - asyncio slows the start
 
             connect = partial(NatsClient, session, nats, Fallback(home.conditions), lambda: store.is_stopping)
         # Sending, receiving and upkeep have their own connections, so that none of them delays another.

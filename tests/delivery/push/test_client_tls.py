@@ -17,8 +17,8 @@ from certificates import NEW_KEY, Authority, make_authority, openssl
 from postseal import broker, tracing
 from postseal.delivery.push.nats import configured_sender
 from postseal.device import Unreachable
-from postseal.device.connection import network_error
-from postseal.device.http import HttpClient, Session
+from postseal.device.network.connection import network_error
+from postseal.device.network.http import HttpClient, Session
 from postseal.receiver import KeysUnreadable, fetch_key_set
 from postseal.settings import Settings
 from until import until, until_async

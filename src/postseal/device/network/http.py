@@ -20,10 +20,11 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from postseal import tracing
-from postseal.device import responses, system
-from postseal.device.connection import Connection, LoginRefused, Offline, TimedOut, network_error
-from postseal.device.failover import Failover, LastResponse, blames_address, choose_outcome
-from postseal.device.responses import (
+from postseal.device import system
+from postseal.device.network import responses
+from postseal.device.network.connection import Connection, LoginRefused, Offline, TimedOut, network_error
+from postseal.device.network.failover import Failover, LastResponse, blames_address, choose_outcome
+from postseal.device.network.responses import (
     LONGEST_PAUSE_S,
     MAX_RESPONSE_BYTES,
     ForeignResponse,

@@ -23,8 +23,8 @@ from uuid import UUID
 import msgspec
 
 from postseal.correlation import new_correlation_id
-from postseal.device.database import Damaged
 from postseal.device.identity import NO_DEVICE, KeyStore, SigningKey
+from postseal.device.storage.database import Damaged
 from postseal.errors import (
     PATTERNS,
     DeviceError,

@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.claims import Claims
-from postseal.device.home import IdentityChanged
-from postseal.device.http import HttpClient
-from postseal.device.responses import Response, advise_on_request
+from postseal.device.network.http import HttpClient
+from postseal.device.network.responses import Response, advise_on_request
+from postseal.device.receiving.claims import Claims
+from postseal.device.storage.locks import IdentityChanged
 from postseal.device.system import uptime_s
 from postseal.errors import RETRIES, DeviceError, RequestLost, Unreachable
 from postseal.private_files import open_private

@@ -28,12 +28,20 @@ from uuid import uuid4
 
 import msgspec
 
-from postseal.device.failover import MAX_ADDRESSES
-from postseal.device.handling import Attempt
-from postseal.device.home import Conditions, IdentityChanged
-from postseal.device.http import CLAIM_PATH, EXTRA_TIMEOUTS_S, FIRST_EXTENDED_STEP, Backoff, HttpClient
 from postseal.device.identity import Renewer
-from postseal.device.responses import ForeignResponse, HiddenConflict, HiddenRefusal, RateLimited, Response, Throttled
+from postseal.device.network.failover import MAX_ADDRESSES
+from postseal.device.network.http import CLAIM_PATH, EXTRA_TIMEOUTS_S, FIRST_EXTENDED_STEP, Backoff, HttpClient
+from postseal.device.network.responses import (
+    ForeignResponse,
+    HiddenConflict,
+    HiddenRefusal,
+    RateLimited,
+    Response,
+    Throttled,
+)
+from postseal.device.receiving.watcher import Attempt
+from postseal.device.storage.conditions import Conditions
+from postseal.device.storage.locks import IdentityChanged
 from postseal.device.system import call_within, uptime_s
 from postseal.errors import DeviceError, NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire.envelope import MAX_INTEGER

@@ -29,12 +29,12 @@ from typing import Any, Final
 
 import msgspec
 
-from postseal.device.home import (
+from postseal.device.storage.conditions import Condition
+from postseal.device.storage.files import (
     BLOCK,
     DISK_ADVICE,
     MAX_BAD_BLOCKS,
     POSTPONE_S,
-    Condition,
     end_wait,
     file_error,
     measure_wait_s,

@@ -9,10 +9,11 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from postseal.device import repair, system
-from postseal.device.database import CHECKPOINT_BYTES, disk_full, file_size
-from postseal.device.home import DISK_ADVICE
+from postseal.device import system
 from postseal.device.logs import log
+from postseal.device.storage import repair
+from postseal.device.storage.database import CHECKPOINT_BYTES, disk_full, file_size
+from postseal.device.storage.files import DISK_ADVICE
 from postseal.errors import HomeUnusable, OutboxFull
 from postseal.private_files import open_private
 

@@ -13,8 +13,9 @@ from typing import Final
 
 import msgspec
 
-from postseal.device import repair, system
-from postseal.device.home import DISK_ADVICE, INODE_ADVICE, file_error
+from postseal.device import system
+from postseal.device.storage import repair
+from postseal.device.storage.files import DISK_ADVICE, INODE_ADVICE, file_error
 from postseal.errors import HomeUnusable, OutboxFull
 from postseal.private_files import exists, open_private, sync_folder
 

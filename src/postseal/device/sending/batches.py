@@ -8,12 +8,9 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.connection import MIN_BYTES_PER_S
-from postseal.device.database import Unrepairable
-from postseal.device.events import PendingEvent
-from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
-from postseal.device.outbox import Outbox, Stream
-from postseal.device.responses import (
+from postseal.device.network.connection import MIN_BYTES_PER_S
+from postseal.device.network.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
+from postseal.device.network.responses import (
     ForeignResponse,
     RateLimited,
     Throttled,
@@ -22,6 +19,9 @@ from postseal.device.responses import (
     advise_on_request,
     printable,
 )
+from postseal.device.sending.events import PendingEvent
+from postseal.device.sending.outbox import Outbox, Stream
+from postseal.device.storage.database import Unrepairable
 from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import BATCH_PATH, unwrap
 

@@ -10,15 +10,15 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.claims import Delivery
-from postseal.device.commands import Command
-from postseal.device.events import ANY_KIND, decode_payload
-from postseal.device.failover import MAX_ADDRESSES
-from postseal.device.home import Conditions
-from postseal.device.http import NEW_CODE, HttpClient
 from postseal.device.identity import Identity, read_identity
-from postseal.device.responses import ForeignResponse, Response, advise_on_request
-from postseal.device.store import Store
+from postseal.device.network.failover import MAX_ADDRESSES
+from postseal.device.network.http import NEW_CODE, HttpClient
+from postseal.device.network.responses import ForeignResponse, Response, advise_on_request
+from postseal.device.receiving.claims import Delivery
+from postseal.device.receiving.commands import Command
+from postseal.device.sending.events import ANY_KIND, decode_payload
+from postseal.device.storage.conditions import Conditions
+from postseal.device.storage.store import Store
 from postseal.device.system import uptime_s
 from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.wire import ed25519, keyset

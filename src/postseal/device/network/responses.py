@@ -18,7 +18,7 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from postseal.device.connection import TimedOut
+from postseal.device.network.connection import TimedOut
 from postseal.errors import RETRIES, UNKNOWN_PATH, Reason, RequestLost, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 

@@ -17,12 +17,12 @@ from typing import Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 
-from postseal.device.database import Damaged
-from postseal.device.events import Event, EventWriter, KeyNeeded, PendingEvent, Sent, read_member
 from postseal.device.identity import KeyStore
-from postseal.device.repair import PAGE
-from postseal.device.space import COPY_RATIO, RESERVE_BYTES
-from postseal.device.store import Store, retry_repaired
+from postseal.device.sending.events import Event, EventWriter, KeyNeeded, PendingEvent, Sent, read_member
+from postseal.device.storage.database import Damaged
+from postseal.device.storage.repair import PAGE
+from postseal.device.storage.space import COPY_RATIO, RESERVE_BYTES
+from postseal.device.storage.store import Store, retry_repaired
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction
 from postseal.sensitive import hides_locals

@@ -22,16 +22,10 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.batches import Batcher, Pause, Verdict, count_bytes, post_batch
-from postseal.device.database import Inode, Unrepairable
-from postseal.device.events import PendingEvent, has_result_value, make_heartbeat
-from postseal.device.home import Condition, Home, condition_log
-from postseal.device.http import NEW_CODE, NEW_NAME, RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.logs import log
-from postseal.device.outbox import RESTORED, Outbox, Stream
-from postseal.device.repair import EVENTS_LOST, record_gaps
-from postseal.device.responses import (
+from postseal.device.network.http import NEW_CODE, NEW_NAME, RESPONSE_TIMEOUT_S, Backoff, HttpClient
+from postseal.device.network.responses import (
     HiddenRefusal,
     Response,
     TooFewPermits,
@@ -40,7 +34,14 @@ from postseal.device.responses import (
     is_filtered,
     naming_request,
 )
-from postseal.device.store import Store, retry_repaired
+from postseal.device.sending.batches import Batcher, Pause, Verdict, count_bytes, post_batch
+from postseal.device.sending.events import PendingEvent, has_result_value, make_heartbeat
+from postseal.device.sending.outbox import RESTORED, Outbox, Stream
+from postseal.device.storage.conditions import Condition, condition_log
+from postseal.device.storage.database import Inode, Unrepairable
+from postseal.device.storage.home import Home
+from postseal.device.storage.repair import EVENTS_LOST, record_gaps
+from postseal.device.storage.store import Store, retry_repaired
 from postseal.device.system import start_timer, thread_state
 from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.rules.sending import RefusalAction

@@ -22,8 +22,11 @@ from uuid import UUID
 import msgspec
 
 from postseal.device import system
-from postseal.device.home import LOCK_POLL_S, Condition, FileLock, Home, read_stamp_age_s, stamp
 from postseal.device.logs import log
+from postseal.device.storage.conditions import Condition
+from postseal.device.storage.files import read_stamp_age_s, stamp
+from postseal.device.storage.home import LOCK_POLL_S, Home
+from postseal.device.storage.locks import FileLock
 from postseal.private_files import exists
 from postseal.rules.delivery import DELAYED_FROM
 from postseal.wire.payload import Id

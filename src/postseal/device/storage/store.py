@@ -24,8 +24,11 @@ from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
-from postseal.device import repair, system
-from postseal.device.database import (
+from postseal.device import system
+from postseal.device.logs import defer_records, log
+from postseal.device.storage import repair
+from postseal.device.storage.conditions import Conditions
+from postseal.device.storage.database import (
     APPLICATION_ID,
     BUSY_TIMEOUT_S,
     CHECKPOINT_BYTES,
@@ -54,20 +57,15 @@ from postseal.device.database import (
     result_code,
     translate_errors,
 )
-from postseal.device.home import (
+from postseal.device.storage.files import (
     DISK_ADVICE,
     INODE_ADVICE,
-    Conditions,
-    FileLock,
-    Owner,
     file_error,
-    interruptible,
-    require_same_device,
     reraise_interrupt,
     translate_disk_errors,
 )
-from postseal.device.logs import defer_records, log
-from postseal.device.space import (
+from postseal.device.storage.locks import FileLock, Owner, interruptible, require_same_device
+from postseal.device.storage.space import (
     COPY_RATIO,
     EMPTY_BYTES,
     PROBE_BYTES,

@@ -24,25 +24,25 @@ from functools import partial
 from queue import Empty
 from typing import Final, cast
 
-from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delay, Download
-from postseal.device.commands import Handlers
-from postseal.device.connection import TimedOut
-from postseal.device.dispatch import Dispatcher, Handling, Lease, ReceiveReport
-from postseal.device.failover import MAX_ADDRESSES
-from postseal.device.failures import RETRY_OVERDUE_S
-from postseal.device.handling import CANCEL_ADVICE, Attempt, end_overdue_orphan
-from postseal.device.home import FileLock, Home, IdentityChanged
-from postseal.device.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import KEYRING_ADVICE, Renewer, is_waiting_for_keyring, read_identity
 from postseal.device.logs import name_projects
-from postseal.device.outbox import Outbox, Stream
-from postseal.device.responses import LONGEST_PAUSE_S
-from postseal.device.results import Results, prune_received
-from postseal.device.sender import fetch_stream
-from postseal.device.settlements import Settlement, Settlements
-from postseal.device.store import Store
+from postseal.device.network.connection import TimedOut
+from postseal.device.network.failover import MAX_ADDRESSES
+from postseal.device.network.http import NEW_NAME, Backoff, HttpClient
+from postseal.device.network.responses import LONGEST_PAUSE_S
+from postseal.device.receiving.claims import LEASE_MARGIN_S, Claim, Claims, Delay, Download
+from postseal.device.receiving.commands import Handlers
+from postseal.device.receiving.dispatch import RETRY_OVERDUE_S, Dispatcher, Handling, Lease, ReceiveReport
+from postseal.device.receiving.results import Results, prune_received
+from postseal.device.receiving.settlements import Settlement, Settlements
+from postseal.device.receiving.trust import TrustedKeys
+from postseal.device.receiving.watcher import CANCEL_ADVICE, Attempt, end_overdue_orphan
+from postseal.device.sending.outbox import Outbox, Stream
+from postseal.device.sending.sender import fetch_stream
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import FileLock, IdentityChanged
+from postseal.device.storage.store import Store
 from postseal.device.system import is_interruption, start_timer, uptime_s
-from postseal.device.trust import TrustedKeys
 from postseal.errors import RETRIES, DeviceError, Reason, RequestLost, Unreachable
 
 MAX_CLAIM_SIZE: Final = 20

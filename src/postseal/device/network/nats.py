@@ -17,11 +17,11 @@ from nacl.exceptions import CryptoError
 
 from postseal import broker
 from postseal.device import system
-from postseal.device.connection import LoginRefused
-from postseal.device.home import TRANSPORT, Conditions
-from postseal.device.http import HttpClient, Session
 from postseal.device.logs import log
-from postseal.device.responses import Response
+from postseal.device.network.connection import LoginRefused
+from postseal.device.network.http import HttpClient, Session
+from postseal.device.network.responses import Response
+from postseal.device.storage.conditions import TRANSPORT, Conditions
 from postseal.errors import DeviceError, Reason, Unreachable
 from postseal.wire.envelope import BATCH_PATH, from_base64url
 from postseal.wire.nats import KEY_PATH, Exchange, NatsKey, Reply

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
-from postseal.device.connection import Connection
-from postseal.device.responses import ForeignResponse, Response, Throttled
+from postseal.device.network.connection import Connection
+from postseal.device.network.responses import ForeignResponse, Response, Throttled
 from postseal.errors import Reason, Unreachable
 
 MAX_ADDRESSES: Final = 3

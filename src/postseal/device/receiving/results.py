@@ -25,13 +25,15 @@ from typing import Any, Final
 
 import msgspec
 
-from postseal.device.commands import Command
-from postseal.device.events import Event, EventWriter, decode_payload
-from postseal.device.home import MAX_BAD_BLOCKS, POSTPONE_S, Home, HomeReplaced, end_wait, measure_wait_s, read_file
 from postseal.device.identity import Identity
 from postseal.device.logs import log
-from postseal.device.outbox import Outbox
-from postseal.device.store import Store, retry_repaired
+from postseal.device.receiving.commands import Command
+from postseal.device.sending.events import Event, EventWriter, decode_payload
+from postseal.device.sending.outbox import Outbox
+from postseal.device.storage.files import MAX_BAD_BLOCKS, POSTPONE_S, end_wait, measure_wait_s, read_file
+from postseal.device.storage.home import Home
+from postseal.device.storage.locks import HomeReplaced
+from postseal.device.storage.store import Store, retry_repaired
 from postseal.errors import DeviceError, EventInvalid, HomeUnusable, OutboxFull
 from postseal.private_files import open_private, rewrite_in_place
 from postseal.wire.payload import MAX_VALUE_BYTES, RESULT_KEY_PREFIX

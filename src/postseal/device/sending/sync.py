@@ -22,16 +22,18 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
-from postseal.device.batches import Pause
-from postseal.device.database import Unrepairable
-from postseal.device.home import Conditions, Home, stamp
-from postseal.device.http import Backoff, HttpClient, upkeep_pause_s
 from postseal.device.identity import KEYRING_ADVICE, KeyStore, Kinds, Renewer, is_waiting_for_keyring
 from postseal.device.logs import name_projects
-from postseal.device.outbox import RESTORED, Outbox, Stream
-from postseal.device.responses import naming_request
-from postseal.device.sender import BLOCKED, Job, Sender, SyncReport, explain_blocked, fetch_stream
-from postseal.device.store import Store, retry_repaired
+from postseal.device.network.http import Backoff, HttpClient, upkeep_pause_s
+from postseal.device.network.responses import naming_request
+from postseal.device.sending.batches import Pause
+from postseal.device.sending.outbox import RESTORED, Outbox, Stream
+from postseal.device.sending.sender import BLOCKED, Job, Sender, SyncReport, explain_blocked, fetch_stream
+from postseal.device.storage.conditions import Conditions
+from postseal.device.storage.database import Unrepairable
+from postseal.device.storage.files import stamp
+from postseal.device.storage.home import Home
+from postseal.device.storage.store import Store, retry_repaired
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Reason, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 

@@ -10,8 +10,8 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from postseal.device.events import Event
 from postseal.device.logs import log
+from postseal.device.sending.events import Event
 from postseal.errors import DeviceError
 from postseal.wire.envelope import canonical_json
 from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, RESULT_KEY_PREFIX, encode_value
