@@ -21,19 +21,21 @@ from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.enqueue import outbox_of
 from postseal.device import Device, Reject, background, report
 from postseal.errors import AdminError, DeviceError, Unreachable
-from postseal.fleet import alert_rules, health
+from postseal.fleet import alert_rules, health, rejected_events
 from postseal.fleet.health import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
 from postseal.fleet.rejected_events import (
+    AllEventsToRetry,
     EventsToRetry,
     RejectedEventQuery,
     list_rejected_events,
+    retry_all_rejected_events,
     retry_rejected_events,
 )
 from postseal.registry import kinds, presence
 from postseal.registry.devices import DeviceName
 from postseal.registry.fields import Request
 from postseal.registry.kind_schemas import infer_schema
-from postseal.registry.operation import Operator
+from postseal.registry.operation import AnyOperation, Operator
 from postseal.settings import Settings
 from postseal.wire.envelope import PAYLOAD_TYPE
 from postseal.wire.report import REPORT_PATH
@@ -131,13 +133,40 @@ def test_a_sync_reports_the_outbox(plane: Plane, device: Device):
 
 
 def retry(plane: Plane, number: int | None = None) -> None:
-    async def run(operator: Operator, request: EventsToRetry) -> None:
+    send_with(plane, retry_rejected_events, EventsToRetry("sensor", PROJECT, number))
+
+
+def send_with(plane: Plane, operation: AnyOperation, request: Request) -> tuple[Any, set[str]]:
+    async def run(operator: Operator, request: Request) -> tuple[Any, set[str]]:
         operator.settings = Settings(signing_keys_dir=str(plane.signing))
         async with Database(plane.access.of(Part.DELIVERY), prepare=False) as delivery:
             operator.outbox = outbox_of(operator.settings, delivery)
-            await retry_rejected_events(operator, request)
+            return await operation(operator, request), operator.warnings
 
-    plane.operate(run, EventsToRetry("sensor", PROJECT, number))
+    return plane.operate(run, request)
+
+
+@pytest.mark.parametrize("max_bytes", [1 << 20, 0], ids=["in batches", "one for each transaction"])
+def test_one_call_retries_the_rejected_events_of_all_devices(
+    plane: Plane, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_bytes: int
+):
+    monkeypatch.setattr(rejected_events, "MAX_ENQUEUED", 2)
+    monkeypatch.setattr("postseal.delivery.enqueue.MAX_SIGNED_BYTES", max_bytes)
+    for name in ("a", "b", "full", "healthy", "retired"):
+        plane.enrol(tmp_path / name, name)
+        if name != "healthy":
+            opened(tmp_path / name).send("acme.unknown", {})
+        opened(tmp_path / name).sync()
+    plane.query("UPDATE devices SET retired_at = now() WHERE tenant = %s AND device = 'retired'")
+    plane.query("UPDATE destinations SET max_pending = 1 WHERE tenant = %s AND destination = 'full'")
+    plane.deliver("full", 1)
+
+    result, warnings = send_with(plane, retry_all_rejected_events, AllEventsToRetry())
+    assert (result.sent, result.refused) == (2, 1)
+    assert [each.partition(":")[0] for each in warnings] == ["full in apollo got no command"]
+    commanded = "SELECT destination FROM destinations WHERE tenant = %s AND highest = 1 ORDER BY 1"
+    assert plane.query(commanded) == [("a",), ("b",), ("full",)]
+    assert opened(tmp_path / "b").receive(refuse).handled == 1
 
 
 @pytest.mark.usefixtures("device")

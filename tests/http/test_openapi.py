@@ -319,6 +319,9 @@ def good_fleet(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]
     yield "GET /v1/admin/devices/{device}", "operator", device
     yield "GET /v1/admin/devices/{device}/rejected-events", "operator", device
     yield "POST /v1/admin/projects/{project}/devices/{device}/retry-rejected", "operator", device | {"body": {}}
+    for act in ("rejected-events/retry", "webhooks/send-now"):
+        yield f"POST /v1/admin/{act}", "operator", {}
+        yield f"POST /v1/admin/projects/{{project}}/{act}", "operator", device
     yield "POST /v1/admin/projects/{project}/silence", "operator", device | {"body": {"minutes": None}}
     yield "POST /v1/admin/alerts/webhook", "operator", {"body": {"project": "apollo", "destination": "orders"}}
     for name in ("", "/feed", "/status"):

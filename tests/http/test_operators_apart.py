@@ -70,10 +70,12 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/intents/cancel": [{}],
     "/projects/{project}/intents/cancel": [{}],
     **{
-        f"{place}/{noun}/{act}": [{}]
+        f"{place}/{act}": [{}]
         for place in ("", "/projects/{project}")
-        for noun, acts in (("deliveries", ("send-now", "cancel")), ("dead-letters", ("redrive", "dismiss")))
-        for act in acts
+        for act in (
+            *("deliveries/send-now", "deliveries/cancel", "dead-letters/redrive", "dead-letters/dismiss"),
+            *("webhooks/send-now", "rejected-events/retry"),
+        )
     },
 }
 OF_TENANT = ("alert_feeds", "tenants", "kinds", "holds", "signing_keys", "keysets")
@@ -123,6 +125,13 @@ def fill(site: Site, tenant: str, project: str, mark: str, *devices: str) -> Non
         owner.execute("INSERT INTO subscription_cursors VALUES (%s, %s, 'billing', 1)", [tenant, project])
         webhook = "INSERT INTO webhooks VALUES (%s, %s, 'billing', DEFAULT, %s, 'json', false, 9, 9)"
         owner.execute(webhook, [tenant, project, mark])
+        owner.execute("UPDATE webhooks SET retry_at = now() + interval '1 hour' WHERE retry_at IS NULL")
+        rejecting = "INSERT INTO presence (tenant, device, project, rejected) VALUES (%s, %s, %s, 1)"
+        for name in devices:
+            owner.execute(
+                f"{rejecting} ON CONFLICT ON CONSTRAINT presence_pkey DO UPDATE SET rejected = 1",
+                [tenant, name, project],
+            )
 
 
 @dataclass(frozen=True, slots=True)

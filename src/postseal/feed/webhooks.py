@@ -3,9 +3,10 @@
 A webhook is its subscription's only reader. Its secrets are stored and rotated like a destination's secrets.
 """
 
+from contextlib import suppress
 from typing import Annotated, Final, Literal, LiteralString
 
-from msgspec import UNSET, Meta, UnsetType, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from postseal.database.transaction import SET_PLANS
 from postseal.delivery import destinations
@@ -20,12 +21,13 @@ from postseal.delivery.destination_secrets import (
     secrets_view,
 )
 from postseal.delivery.destinations import Url
+from postseal.delivery.pending import admin_paths
 from postseal.errors import AdminError, Reason
 from postseal.feed import subscriptions
 from postseal.feed.events import KindFilter
 from postseal.feed.subscriptions import NAMED, OptionalTarget, SubscriptionName, SubscriptionQuery, SubscriptionSettings
 from postseal.registry.feed import FeedKey
-from postseal.registry.fields import DeviceFilter, Result, doc
+from postseal.registry.fields import DeviceFilter, ProjectFilter, Request, Result, doc
 from postseal.registry.operation import Document, Operator, View, operation
 
 PATH: Final = "/v1/admin/projects/{project}/webhooks"
@@ -58,11 +60,16 @@ SELECT stream FROM webhooks WHERE tenant = %s AND project = %s AND subscription 
 """
 
 
+class _WebhookMissing(AdminError):
+    """The webhook does not exist, or was just deleted."""
+
+
 async def _lock(operator: Operator, name: SubscriptionName) -> int:
     await operator.execute(subscriptions.LOCK, name)
     row = await (await operator.connection.execute(LOCK, (operator.tenant, name.project, name.subscription))).fetchone()
     if row is None:
-        raise AdminError(Reason.NOT_FOUND, f"there is no webhook {name.subscription!r}: see `postseal webhook list`")
+        problem = f"there is no webhook {name.subscription!r}: see `postseal webhook list`"
+        raise _WebhookMissing(Reason.NOT_FOUND, problem)
     return row[0]
 
 
@@ -223,6 +230,55 @@ async def send_webhook_now(operator: Operator, request: SubscriptionName) -> Non
     """Retry a webhook now, and restart its backoff."""
     await operator.execute(RETRY_NOW, stream=await _lock(operator, request), url=None)
     await operator.audit("webhook.send-now", request.project, subscription=request.subscription)
+
+
+class FailingWebhooks(Request):
+    """The failing webhooks of one project, or of all."""
+
+    project: ProjectFilter = None
+
+
+class DueWebhooks(Result):
+    """The number of webhooks that became due."""
+
+    due_now: int
+
+
+class _Failing(Struct):
+    tenant: str
+    project: str
+    subscription: str
+
+
+FIND_FAILING: LiteralString = """
+SELECT tenant, project, subscription FROM webhooks
+WHERE (retry_at IS NOT NULL OR failures > 0) AND (%(tenant)s::text IS NULL OR tenant = %(tenant)s)
+  AND (%(project)s::text IS NULL OR project = %(project)s)
+  AND (%(allowed_projects)s::text[] IS NULL OR project = ANY (%(allowed_projects)s))
+ORDER BY tenant, project, subscription
+"""
+
+
+@operation(
+    "POST",
+    *admin_paths("webhooks/send-now"),
+    checks_projects=True,
+    atomic=False,
+    resumable=True,
+    command="webhook send-now [TENANT] [PROJECT] --all",
+    show="{dueNow} due now",
+)
+async def send_all_webhooks_now(operator: Operator, request: FailingWebhooks) -> DueWebhooks:
+    """Retry all failing webhooks now."""
+    due, fenced = 0, await operator.transact(Operator.find_fenced)
+    for each in await operator.transact(Operator.fetch, _Failing, FIND_FAILING, request):
+        if each.tenant in fenced or operator.has_timed_out(each.tenant, each.project):
+            continue
+        name = SubscriptionName(each.project, each.subscription)
+        with operator.skip_if_blocked(each.tenant, each.project), suppress(_WebhookMissing):
+            await operator.for_tenant(each.tenant).transact(send_webhook_now.function, name)
+            due += 1
+    return DueWebhooks(due)
 
 
 class WebhookRotation(SubscriptionName):

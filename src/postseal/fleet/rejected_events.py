@@ -1,22 +1,26 @@
 """Events that the service refused and that a device keeps: listing them, and the command that retries them."""
 
+from collections import deque
 from typing import Annotated, Any, Final, LiteralString
 
 import msgspec
 from msgspec import Meta, Struct
 
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.delivery.deliveries import ENQUEUE_REASONS, StoredDelivery, enqueue_one
-from postseal.delivery.enqueue import DeliveryRequest
+from postseal.delivery.deliveries import ENQUEUE_REASONS, StoredDelivery, enqueue_one, operator_outbox
+from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued
+from postseal.delivery.pending import admin_paths
 from postseal.delivery.store import new_id
+from postseal.errors import AdminError, Reason
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.registry.devices import DeviceName, require_visible
-from postseal.registry.fields import ProjectFilter, ProjectId, Result, doc
+from postseal.registry.fields import ProjectFilter, ProjectId, Request, Result, doc
 from postseal.registry.operation import Document, Operator, Table, View, operation
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import OUTBOX_RETRY
 from postseal.wire.report import OVERDUE_S, RejectedEvent, ReportReceipt
 
+MAX_NAMED_REFUSALS: Final = 10
 KEY_PREFIX: Final = f"{OUTBOX_RETRY}:"
 """Marks the command's idempotency key, so that the service can recognise the command without reading its payload."""
 
@@ -87,11 +91,76 @@ class EventsToRetry(DeviceName):
 async def retry_rejected_events(operator: Operator, request: EventsToRetry) -> StoredDelivery:
     """Send the command that makes a device queue its rejected events again."""
     await operator.transact(require_visible, request.device)
-    data = {"kind": OUTBOX_RETRY} | ({"number": request.number} if request.number else {})
-    command = DeliveryRequest(
-        destination=request.device, data=data, idempotency_key=f"{KEY_PREFIX}{new_id()}", is_command=True
-    )
-    return await enqueue_one(operator, request.project, command)
+    return await enqueue_one(operator, request.project, _make_command(request.device, request.number))
+
+
+def _make_command(device: str, number: int | None = None) -> DeliveryRequest:
+    data = {"kind": OUTBOX_RETRY} | ({"number": number} if number else {})
+    return DeliveryRequest(destination=device, data=data, idempotency_key=f"{KEY_PREFIX}{new_id()}", is_command=True)
+
+
+class AllEventsToRetry(Request):
+    """The rejected events of all devices, in one project or in all."""
+
+    project: ProjectFilter = None
+
+
+class RetryCommands(Result):
+    """The number of commands sent, one for each device and project. `refused` could not be enqueued."""
+
+    sent: int
+    refused: int
+
+
+class _Holders(Struct):
+    project: str
+    devices: list[str]
+
+
+FIND_HOLDERS: LiteralString = """
+SELECT project, array_agg(device ORDER BY device) AS devices FROM presence p JOIN devices d USING (tenant, device)
+WHERE tenant = %(tenant)s AND rejected > 0 AND d.retired_at IS NULL AND project <> ALL (d.left_projects)
+  AND (%(project)s::text IS NULL OR project = %(project)s)
+  AND (%(allowed_projects)s::text[] IS NULL OR project = ANY (%(allowed_projects)s))
+GROUP BY project ORDER BY project
+"""
+
+
+@operation(
+    "POST",
+    *admin_paths("rejected-events/retry"),
+    checks_projects=True,
+    atomic=False,
+    resumable=True,
+    sends=True,
+    errors=[Reason.SIGNING_UNAVAILABLE],
+    command="rejected-event retry TENANT [PROJECT] --all",
+    show="retry commands: {sent} sent, {refused} refused",
+)
+async def retry_all_rejected_events(operator: Operator, request: AllEventsToRetry) -> RetryCommands:
+    """Tell every device that has reported rejected events to queue them again. Each call sends new commands."""
+    outbox, total = operator_outbox(operator), RetryCommands(0, 0)
+    for holders in await operator.transact(Operator.fetch, _Holders, FIND_HOLDERS, request):
+        waiting = deque(holders.devices)
+        with operator.skip_if_blocked(operator.tenant, holders.project):
+            while devices := [waiting.popleft() for _ in range(min(len(waiting), MAX_ENQUEUED))]:
+                await operator.require_credential()
+                operator.charge(len(devices))
+                commands = [_make_command(device) for device in devices]
+                results = await outbox.enqueue(operator.tenant, holders.project, commands, operator.account)
+                has_progress = any(not isinstance(each, NotEnqueued) or each.tried for each in results)
+                for device, result in zip(devices, results, strict=True):
+                    if not isinstance(result, NotEnqueued):
+                        total.sent += 1
+                    elif has_progress and not result.tried:
+                        waiting.append(device)
+                    elif result.reason in (Reason.SIGNING_UNAVAILABLE, Reason.UNAVAILABLE):
+                        raise AdminError(result.reason, f"{result.code}: {result.detail}")
+                    else:
+                        total.refused += 1
+                        if total.refused <= MAX_NAMED_REFUSALS:
+                            operator.warnings.add(f"{device} in {holders.project} got no command: {result.detail}")
+    return total
 
 
 # When the last settled command of destination `d` expired or was replaced, if that is recent and it was never claimed.

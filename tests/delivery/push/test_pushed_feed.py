@@ -224,6 +224,26 @@ async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Pr
     assert audited(project.access)[-1][:2] == ("ada", "subscription.seek")
 
 
+async def test_send_now_for_all_retries_only_the_failing_webhooks_in_scope(project: Project):
+    def send_all(tenant: str | None, projects: list[str] | None = None) -> Any:
+        operator = Operator(project.service.admin, project.service.settings, "ada", tenant, projects)
+        return webhooks.send_all_webhooks_now(operator, webhooks.FailingWebhooks())
+
+    async with receiving(response(429, "Retry-After: 2000")) as receiver:
+        await project.create(receiver)
+        assert (await send_all(None)).due_now == 0
+        for scope in ([None], [project.device.tenant, ["apollo"]]):
+            assert await project.pusher.once() == 1
+            assert (await send_all(project.device.tenant, ["zeus"])).due_now == 0
+            assert await project.pusher.once() == 0
+            assert (await send_all(*scope)).due_now == 1
+        assert await project.pusher.once() == 1
+        with as_owner(project.access) as owner:  # As during a retry, whose claim has cleared the time.
+            owner.execute("UPDATE webhooks SET retry_at = NULL, failures = 12")
+        assert ((await send_all(None)).due_now, (await project.status()).failures) == (1, 0)
+    assert audited(project.access)[-1][:2] == ("ada", "webhook.send-now")
+
+
 async def test_a_change_that_keeps_the_url_keeps_the_pause(project: Project):
     """A tool that applied its configuration every minute overrode the receiver's Retry-After."""
     async with receiving(response(429, "Retry-After: 2000")) as receiver:
