@@ -17,11 +17,11 @@ from postseal.registry.devices import DeviceName, require_visible
 from postseal.registry.fields import ProjectFilter, ProjectId, Request, Result, doc
 from postseal.registry.operation import Document, Operator, Table, View, operation
 from postseal.wire.envelope import MAX_INTEGER
-from postseal.wire.payload import OUTBOX_RETRY
+from postseal.wire.payload import OUTBOX_RETRY, SERVICE_KEY_PREFIX
 from postseal.wire.report import OVERDUE_S, RejectedEvent, ReportReceipt
 
 MAX_NAMED_REFUSALS: Final = 10
-KEY_PREFIX: Final = f"{OUTBOX_RETRY}:"
+KEY_PREFIX: Final = f"{SERVICE_KEY_PREFIX}{OUTBOX_RETRY}:"
 """Marks the command's idempotency key, so that the service can recognise the command without reading its payload."""
 
 

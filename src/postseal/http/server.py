@@ -1,4 +1,4 @@
-"""Serves HTTP on uvicorn, with the connection limits that make the service safe without a reverse proxy.
+"""Serves HTTP on uvicorn, and limits what a connection can cost. Only a firewall can limit the rate of connections.
 
 `listening` runs the server. A `Connection` sits between the socket and uvicorn's protocol and uses only the asyncio and
 ASGI interfaces. It passes on one request at a time, rejects oversized and ambiguous requests, closes connections of
