@@ -229,8 +229,11 @@ def test_a_long_poll_does_not_keep_the_only_connection(plane: Plane, device: Dev
         until(lambda: plane.numbers("sensor") == [1])
 
 
-@pytest.mark.parametrize(("status", "is_expired"), [(200, True), (302, True), (403, True), (302, False)])
-def test_a_login_page_in_place_of_the_401_causes_a_recovery_only_after_the_expiry(
+@pytest.mark.parametrize(
+    ("status", "is_expired"),
+    [(200, True), (302, True), (403, True), (500, True), (503, True), (302, False), (500, False)],
+)
+def test_a_gateways_page_in_place_of_the_401_causes_a_recovery_only_after_the_expiry(
     plane: Plane, device: Device, status: int, is_expired: bool
 ):
     def replace_401(request: bytes) -> bytes:

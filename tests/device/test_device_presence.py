@@ -38,6 +38,7 @@ from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.operation import AnyOperation, Operator
 from postseal.settings import Settings
 from postseal.wire.envelope import PAYLOAD_TYPE
+from postseal.wire.payload import describe_reserved
 from postseal.wire.report import REPORT_PATH
 from until import until
 
@@ -166,6 +167,8 @@ def test_one_call_retries_the_rejected_events_of_all_devices(
     assert [each.partition(":")[0] for each in warnings] == ["full in apollo got no command"]
     commanded = "SELECT destination FROM destinations WHERE tenant = %s AND highest = 1 ORDER BY 1"
     assert plane.query(commanded) == [("a",), ("b",), ("full",)]
+    keys = plane.query("SELECT idempotency_key FROM deliveries WHERE tenant = %s")
+    assert sum(bool(describe_reserved("acme.note", key)) for (key,) in keys) == 2, "a sender cannot imitate them"
     assert opened(tmp_path / "b").receive(refuse).handled == 1
 
 

@@ -21,7 +21,9 @@ from postseal.device.storage.files import DISK_ADVICE
 from postseal.device.storage.home import Home
 from postseal.device.storage.locks import FileLock
 from postseal.errors import RequestLost
+from postseal.registry import kinds
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
+from postseal.registry.kind_schemas import infer_schema
 from postseal.wire.identity import generate_credential
 from until import WAIT_LIMIT_S, until
 
@@ -232,17 +234,35 @@ def test_a_gap_that_a_full_disk_keeps_open_is_reported(
             assert "gap_open" not in [each.code for each in device.status().conditions]
 
 
-def test_an_unknown_kind_holds_up_nothing_while_the_outbox_is_unwritable(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("kind", ["acme.unknown", "acme.note"], ids=["unknown kind", "invalid data"])
+def test_a_refused_event_holds_up_nothing_while_the_outbox_is_unwritable(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, kind: str
 ):
+    """The event is so large that it has a batch of its own."""
+
     def refuse(*_: object) -> None:
         raise HomeUnusable("the disk is read-only")
 
-    device.send_all([Event("acme.unknown", {"text": "x" * 60_000}), Event("heartbeat", beat(1))])
+    plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.note", "text": 1}])))
+    device.send_all([Event(kind, {"text": "x" * 60_000}), Event("heartbeat", beat(1))])
     monkeypatch.setattr(device.outbox, "settle", refuse)
     with pytest.raises(HomeUnusable):
         device.sync()
     assert plane.numbers("sensor") == [1]
+
+
+def test_a_read_only_device_reports_that_the_service_has_lost_events(plane: Plane, tmp_path: Path):
+    """Otherwise its owner may discard the disk that has the only copy."""
+    if in_own_namespace(f"{__file__}::test_a_read_only_device_reports_that_the_service_has_lost_events"):
+        return
+    with mounted(tmp_path / "disk", 4) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            send(device, 1)
+            device._store.write("UPDATE events SET state = 'acknowledged'")  # As after a restore of the service.
+            device._store.write("UPDATE streams SET contiguous = 1, highest = 1")
+        with read_only(disk), Device(disk / "home") as device, pytest.raises(HomeUnusable, match="has lost events"):
+            device.sync()
 
 
 def test_a_restored_device_sends_nothing_while_its_outbox_is_unwritable(

@@ -328,7 +328,8 @@ class HttpClient:
             try:
                 response = self._transmit(method, url, path, body, headers, wait_s)
             except ForeignResponse as error:
-                if error.status <= HTTPStatus.NOT_FOUND and credential and attempt == 0:
+                may_hide_401 = error.status <= HTTPStatus.NOT_FOUND or responses.is_outage(error.status)
+                if may_hide_401 and credential and attempt == 0:
                     self.session.check_credential(self, credential, error.status)
                     if self.session.endpoint()[1] != credential:
                         continue

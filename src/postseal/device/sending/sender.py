@@ -57,6 +57,8 @@ REJECTED_LOG_INTERVAL_S: Final = 60.0  # The shortest time between two log lines
 MAX_STALLED_PASSES: Final = 3  # A project pauses after more immediate retries in a row that settle nothing.
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
+# These refusals concern only one event's data, so the service may accept the next event.
+CONTENT_REASONS: Final = {Reason.KIND_UNKNOWN, Reason.PAYLOAD_INVALID, Reason.BODY_TOO_LARGE}
 EVENTS_CLOSED: Final = (
     "this device cannot resend %d events at or below the replay floor. The service may have lost them."
     " Look for them in the feed"
@@ -146,6 +148,10 @@ class RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
     highest: Unsigned
     missing: list[_Range]
     retired: bool = False
+
+    def is_behind(self, stream: Stream) -> bool:
+        """Whether the service lacks events that it has acknowledged to this device."""
+        return self.contiguous_through < stream.contiguous or self.highest < stream.highest
 
 
 class _Step(Enum):
@@ -362,10 +368,14 @@ class Sender:
     def _attempt_unrecorded(self, job: Job) -> None:
         stream = self.batcher.read_stream()
         if not self._outbox.pending_sizes(self.project, 1, self._unrecorded):
+            if stream.highest and not (stream.blocked or self.is_reconciled):
+                with suppress(DeviceError):  # No event waits for this request.
+                    self._note_loss(stream, fetch_stream(job.http, self._store, self.project))
             return
         reason = stream.blocked
         if not (reason or self.is_reconciled):
-            if (remote := fetch_stream(job.http, self._store, self.project)) is None:
+            self._note_loss(stream, remote := fetch_stream(job.http, self._store, self.project))
+            if remote is None:
                 reason = Reason.ROUTE_MISMATCH
             elif remote.highest > max(stream.next - 1, remote.replay_floor):
                 reason = Reason.SEQUENCE_CONFLICT
@@ -376,6 +386,11 @@ class Sender:
             reason = self._post_unrecorded(job)
         if reason:
             raise DeviceError(*explain_blocked(self.project, reason), code=reason)
+
+    def _note_loss(self, stream: Stream, remote: RemoteStream | None) -> None:
+        """Report acknowledged events that the service lacks. Only a writable outbox can queue them again."""
+        if remote and remote.is_behind(stream):
+            self.gap_cause = "the service has lost events"
 
     def _post_unrecorded(self, job: Job) -> str | None:
         """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`.
@@ -401,14 +416,15 @@ class Sender:
                 self.gap_cause = skipped[0].problem
             if reason := self._check_refusals(events, result[0]):
                 return reason
-            verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
+            verdicts = [each for each in result[0] if each.reason not in CONTENT_REASONS]
             if any(each.retryable for each in verdicts):
                 raise _deferred()
-            if verdicts and not any(each.outcome for each in verdicts):
+            acknowledged = sum(bool(each.outcome) for each in verdicts)
+            if not acknowledged and (verdicts or is_probe):
                 if is_probe:  # The refusal has set `gap_cause`, so no further probe follows.
                     continue
                 return None
-            job.report.acknowledged += sum(bool(each.outcome) for each in verdicts)
+            job.report.acknowledged += acknowledged
             self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
             if not self.gap_cause and (held := result[0][-1].contiguous_through) > self._unrecorded:
                 found = self._outbox.load([*self._outbox.pending_sizes(self.project, 1, held - 1)])
@@ -455,7 +471,7 @@ class Sender:
         cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
         if stream.blocked or remote.missing or cursors != {stream.next - 1}:
             missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
-            is_restored = remote.contiguous_through < stream.contiguous or remote.highest < stream.highest
+            is_restored = remote.is_behind(stream)
             try:
                 self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
                 if lost := self._outbox.requeue(project, missing):
@@ -464,8 +480,7 @@ class Sender:
                     if closed := self._outbox.count_acknowledged(project, remote.replay_floor):
                         log.warning("%s: %s", project, EVENTS_CLOSED % closed)
             except (OutboxFull, HomeUnusable):
-                if is_restored:
-                    self.gap_cause = "the service has lost events"
+                self._note_loss(stream, remote)
                 raise
             # Record a loss before fillers hide it. `outbox drop` leaves gaps on purpose, and a repair counts its own.
             # A gap that this home has never seen comes from an earlier home, or from the time after its backup.
