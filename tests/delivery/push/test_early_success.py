@@ -1,6 +1,7 @@
 """A receiver may respond with 2xx before it has read the request."""
 
 import asyncio
+import select
 import socket
 import ssl
 from collections.abc import AsyncGenerator
@@ -101,6 +102,20 @@ async def test_a_receiver_that_has_stopped_sending_still_gets_the_body(authority
 @pytest.mark.parametrize("size", [IN_KERNEL, BEYOND_KERNEL])
 async def test_a_receiver_may_decline_the_body_by_closing(authority: Authority, scheme: str, size: int):
     async with responding_early(authority, scheme, ACCEPTED, size) as (peer, sending, _):
+        peer.close()
+        assert await sending == DELIVERED
+
+
+async def test_a_response_body_that_is_unread_at_the_close_does_not_undo_the_success(authority: Authority, scheme: str):
+    async with responding_early(authority, scheme, response(200, length=2), BEYOND_KERNEL) as (
+        peer,
+        sending,
+        sender,
+    ):
+        [connection] = sender.pool.open
+        getattr(connection.transport, "_transport", connection.transport).pause_reading()  # As for a busy tenant.
+        peer.sendall(b"ok")
+        await until_async(lambda: select.select([connection.socket], [], [], 0)[0])
         peer.close()
         assert await sending == DELIVERED
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import select
 import socket
 import ssl
 import threading
@@ -304,6 +305,31 @@ async def test_early_response_that_waits_for_its_turn_outlasts_a_failed_write(au
         share._begin_slice()
         assert (await result).retry_after_s == 60
         await until_async(lambda: not sender.pool.open)
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize(("status", "code"), [(429, Code.RATE_LIMITED), (200, Code.ANSWER_INVALID)])
+async def test_only_a_refusal_counts_if_a_write_fails_before_the_response_is_read(
+    authority: Authority, scheme: str, status: int, code: Code
+):
+    """Regression: the failed write closed the socket, and the refusal's Retry-After stayed unread in it."""
+    writers: list[asyncio.StreamWriter] = []
+
+    async def hold(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+
+    tls = authority.serving("DNS:a.example") if scheme == "https" else None
+    async with receiving(hold, tls=tls, parse=False) as receiver, local_sender(ca_file=authority.file) as sender:
+        result = asyncio.create_task(sender.send(to(f"{scheme}://a.example:{receiver.port}/", body=bytes(16 << 20))))
+        await until_async(lambda: writers and any(each.transport.get_write_buffer_size() for each in sender.pool.open))
+        [connection] = sender.pool.open
+        getattr(connection.transport, "_transport", connection.transport).pause_reading()
+        writers[0].write(response(status))
+        await until_async(lambda: select.select([connection.socket], [], [], 0)[0])
+        await until_async(lambda: not writers[0].transport.get_write_buffer_size())
+        writers[0].transport.abort()
+        assert (await result).code == code
 
 
 @pytest.mark.parametrize("anyio_backend", LOOPS)

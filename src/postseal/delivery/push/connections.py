@@ -29,7 +29,7 @@ import structlog
 
 from postseal import names
 from postseal.delivery.push.addresses import alternate_families
-from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
+from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer, read_leftover
 from postseal.errors import NO_ROUTE, StartupError
 from postseal.limits import Cache, read_in_slice
 from postseal.urls import format_proxy_login, split_server_url
@@ -231,7 +231,7 @@ class Connection(asyncio.Protocol):
         self._reader: _ResponseReader | None = None
         self._is_connect = False
         self._is_new = True
-        self.is_reused = self._has_extra_response = False
+        self.is_reused = self._has_extra_response = self._is_cut_short = False
         self._request_bytes = 0
         self._early_refusal = b""
 
@@ -264,7 +264,9 @@ class Connection(asyncio.Protocol):
         try:
             response = await reader.head
             await self._finish_sending(reader)
-            if is_reused and self._has_extra_response:
+            if (is_reused and self._has_extra_response) or (
+                self._is_cut_short and response.status < HTTPStatus.BAD_REQUEST
+            ):
                 raise NoResponse
             if reader.send_error:
                 raise reader.send_error
@@ -309,7 +311,14 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Leave the pool, after any response that waits for its time slice."""
+        if self._reader and (leftover := read_leftover(self.transport, exc)):
+            self.on_cut_short()
+            self.data_received(leftover)
         read_in_slice(self.tenant, self.transport, partial(self.close, exc))
+
+    def on_cut_short(self) -> None:
+        """Accept only a refusal from now on, because a write has failed. A success may concern an earlier request."""
+        self._is_cut_short = not (self._reader and self._reader.head.done())
 
     def data_received(self, data: bytes) -> None:
         """Parse response data. Invalid, excessive or unsolicited data closes the connection."""

@@ -8,6 +8,7 @@ KeyUpdate and NewSessionTicket. These never reach the HTTP parser and its limits
 import asyncio
 import ctypes
 import math
+import os
 import ssl
 import threading
 import time
@@ -16,7 +17,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 from weakref import WeakValueDictionary
 
 from postseal.client_tls import create_client_context
@@ -149,6 +150,17 @@ class HandshakeThreads:
             del work  # An idle thread must not keep a connection's buffers.
 
 
+def read_leftover(transport: asyncio.BaseTransport, error: Exception | None) -> bytes:
+    """Return what a receiver sent before it reset the connection. Call this directly from `connection_lost`.
+
+    After a failed write, the event loop closes the socket without reading it again.
+    """
+    if isinstance(error, ConnectionError) and (sock := transport.get_extra_info("socket")):
+        with suppress(OSError):
+            return os.read(sock.fileno(), _MAX_RECORD_BYTES)
+    return b""
+
+
 class Layer(asyncio.Protocol, asyncio.Transport):
     """One layer of TLS. It is the asyncio protocol of a socket or of an outer layer, and the transport of `protocol`.
 
@@ -222,7 +234,14 @@ class Layer(asyncio.Protocol, asyncio.Transport):
             self._deferred_close.callback(self._close, exc)
             self._received_or_closed.set()
         else:
+            if not self._is_aborted and (leftover := read_leftover(self._transport, exc)):
+                self.on_cut_short()
+                self.data_received(leftover)
             read_in_slice(self.tenant, self._transport, partial(self._close, exc))
+
+    def on_cut_short(self) -> None:
+        """Tell the protocol that a write has failed."""
+        cast("Any", self._protocol).on_cut_short()  # It is a Connection or an inner layer.
 
     def _close(self, exc: Exception | None) -> None:
         """Close the connection and tell the protocol once."""
