@@ -237,6 +237,17 @@ def test_failing_lasts_from_the_first_failure(access: Access):
     assert times[0] == times[1]
 
 
+@pytest.mark.parametrize("is_throttled", [True, False])
+def test_a_refunded_refusal_after_a_success_is_a_failure_unless_it_is_a_rate_limit(access: Access, is_throttled: bool):
+    """Regression: a 401 for a wrong clock passed for a rate limit, so the status blamed the workers."""
+    orders = new_recipient(access)
+    orders.publish(2)
+    first, second = orders.claim().leases
+    orders.settle(settled(first, Verdict.DELIVERED))
+    orders.settle(replace(settled(second, Verdict.RELEASE, Code.STATUS_4XX), is_ours=not is_throttled))
+    assert orders.rows("failing_since IS NULL", "destination_health", "stream") == [(is_throttled,)]
+
+
 def test_a_gone_destination_is_disabled_and_audited_once(access: Access):
     orders = new_recipient(access)
     orders.publish(1)

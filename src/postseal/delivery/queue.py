@@ -341,6 +341,8 @@ class Settlement(Struct, frozen=True, gc=False):
     """Whether a retry raises the attempt limit. A release always does."""
     sole_worker: int = 0
     """The id of a worker that wants to send alone after this success, or 0. See rule 7 of `Flow`."""
+    is_ours: bool = False
+    """Whether the fault may be on our side. Otherwise a release with an HTTP status is a rate limit."""
 
     def __repr__(self) -> str:
         return f"Settlement({self.stream}, {self.sequence}, {self.verdict})"  # Keeps the token out of logs.
@@ -365,20 +367,21 @@ class Settled(Struct, frozen=True, gc=False):
 # If the destination's URL has changed since the push, a failure is fenced and its lease is released. FOR KEY SHARE
 # waits for a concurrent URL change, so that the new URL is read. Only a URL change conflicts with this lock.
 # A pause concerns the destination, so it counts even if the lease is lost, for example by a cancellation.
-# A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
+# A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes. A fault on our
+# side (`ours`) is released with the same codes, but counts as a failure at once.
 SETTLE: LiteralString = """
 WITH presented AS MATERIALIZED (
     SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, a.refund, a.sole_worker,
-           d.has_new_url,
+           a.ours, d.has_new_url,
            CASE WHEN d.has_new_url THEN 'release' ELSE a.verdict END AS verdict,
            CASE WHEN d.has_new_url THEN NULL ELSE a.code END AS code,
            CASE WHEN d.has_new_url THEN 0 ELSE a.delay_ms END AS delay_ms
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
                 %(token)s::uuid[], %(verdict)s::text[], %(code)s::text[], %(delay_ms)s::bigint[],
                 %(pause_ms)s::bigint[], %(status)s::bigint[], %(failed_url)s::text[], %(refund)s::bigint[],
-                %(sole_worker)s::bigint[])
+                %(sole_worker)s::bigint[], %(ours)s::bigint[])
          AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status, failed_url, refund,
-               sole_worker)
+               sole_worker, ours)
     LEFT JOIN LATERAL (
         SELECT d.url IS DISTINCT FROM a.failed_url AS has_new_url FROM destinations d
         WHERE a.failed_url IS NOT NULL AND d.tenant = a.tenant AND d.stream BETWEEN a.stream AND a.stream
@@ -426,11 +429,12 @@ WITH presented AS MATERIALIZED (
         SELECT tenant, stream, count(*) FILTER (WHERE verdict IN ('delivered', 'dead')) AS ended,
                bool_or(verdict = 'delivered') AS delivered, max(code) AS last_code,
                nullif(max(pause_ms), 0) AS pause_ms, max(sole_worker) AS sole_worker,
-               bool_or(verdict <> 'release' OR code NOT IN ('status_429', 'status_4xx', 'status_5xx')) AS failed
+               bool_or(verdict <> 'release' OR ours > 0 OR code NOT IN ('status_429', 'status_4xx', 'status_5xx'))
+                   AS failed
         FROM (
-            SELECT tenant, stream, verdict, code, pause_ms, sole_worker FROM owned
+            SELECT tenant, stream, verdict, code, pause_ms, sole_worker, ours FROM owned
             UNION ALL
-            SELECT tenant, stream, 'release', code, pause_ms, 0 FROM presented WHERE pause_ms > 0
+            SELECT tenant, stream, 'release', code, pause_ms, 0, 0 FROM presented WHERE pause_ms > 0
         ) AS results
         WHERE verdict <> 'release' OR code IS NOT NULL GROUP BY tenant, stream
     ) AS m
@@ -479,6 +483,7 @@ async def settle(
         "failed_url": arrays.texts([each.url if each.code else None for each in settlements]),
         "refund": arrays.int8s([each.is_refunded for each in settlements]),
         "sole_worker": arrays.int8s([each.sole_worker for each in settlements]),
+        "ours": arrays.int8s([each.is_ours for each in settlements]),
     }
     rows = await _execute(connection, SETTLE, parameters, commit_for=tenant if commit else None)
     return Settled(

@@ -594,6 +594,7 @@ class Worker:
             url=lease.url,
             is_refunded=decision.is_refunded,
             sole_worker=self._concurrency.worker_id if sends_alone else 0,
+            is_ours=push.attempted.ours,
         )
 
     def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:
