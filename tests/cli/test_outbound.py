@@ -199,6 +199,8 @@ def test_commands_mention_send_now_while_a_retry_waits(
         owner.execute("UPDATE queue SET stage = 'retry', attempt = 1, code = 'status_5xx', due_at = now() + '1 hour'")
         owner.execute("UPDATE destination_health SET failing_since = now(), last_code = 'status_5xx'")
     assert ["send-now" in outbound(*each).text for each in commands] == [True, True]
+    # Without its filters, the command would also end the pauses that other tenants' receivers have asked for.
+    assert "send-now acme apollo --all --destination orders`" in outbound(*commands[0]).text
 
 
 def test_commands_say_that_a_destination_is_disabled(outbound: Cli, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -653,7 +653,10 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
 
 _CHECK_THE_SERVER: Final = "the server's proxy, network or clock may be the cause: run this test there for details"
 _STILL_DISABLED: Final = "The destination is disabled: its deliveries wait for `postseal destination enable`."
-_STILL_WAITING: Final = "Deliveries wait for a retry: skip the wait with `postseal delivery send-now --all`."
+_STILL_WAITING: Final = (
+    "Deliveries wait for a retry: skip the wait with "
+    "`postseal delivery send-now {tenant} {project} --all --destination {destination}`."
+)
 _running_tests: list[tuple[str, str]] = []  # The tenant and project of each test.
 
 
@@ -680,7 +683,7 @@ def _test_view(result: Document) -> View:
     lines: list[View] = [f"the test of destination {result['destination']} succeeded"] if result["delivered"] else []
     if result.get("disabled"):
         return [*lines, _STILL_DISABLED]
-    return [*lines, _STILL_WAITING] if result["delivered"] and result.get("hasRetries") else lines
+    return [*lines, _STILL_WAITING.format_map(result)] if result["delivered"] and result.get("hasRetries") else lines
 
 
 @operation(
