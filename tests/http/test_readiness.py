@@ -96,17 +96,17 @@ async def test_a_full_data_volume_fails_readiness_until_it_has_space(monkeypatch
         with psycopg.connect(server.access.owner, dbname="template1", autocommit=True) as owner:
             owner.execute(f"CREATE TABLESPACE small LOCATION '{disk}'".encode())
             owner.execute(f"ALTER DATABASE {name} SET TABLESPACE small".encode())
-        record = partial(record_event, tenant="acme", account="ada", action="test", detail={})
+        record = partial(record_event, tenant=None, account="ada", action="test", detail={})
+        device = enrol(server.access)
         async with running_service(Settings(), server.access) as old, running_service(Settings(), server.access) as new:
             await old.readiness.require()
+            await new.readiness.require()
             with pytest.raises(OSError, match="No space"):
                 (disk / "filler").write_bytes(bytes(32 * 2**20))
-            for _ in range(pool.FAILURES_IN_A_ROW):
-                with pytest.raises(Unavailable):
-                    await old.admin.transact(record, tenant=None)
-            with pytest.raises(Unavailable, match="DiskFull"):
-                await old.readiness.require()
-            monkeypatch.setattr(pool, "FAILING_FOR_S", 0.0)
+            # One failure is enough, because other writes may still fit.
+            with pytest.raises(Unavailable):
+                await old.admin.transact(record, tenant=None)
+            assert isinstance(await new.inbox.receive(device.inbound(device.envelope(1))), Refusal)
             for service in (old, new):
                 with pytest.raises(Unavailable, match="volume is full"):
                     await service.readiness.require()
@@ -737,6 +737,20 @@ async def test_a_commit_loop_that_cannot_connect_leaves_the_groups_to_another(ac
             await committer.probe()
         may_connect = True
         await until_async(lambda: len(connections) == 2)
+
+
+@pytest.mark.anyio
+async def test_a_pool_soon_returns_spare_connections_to_a_full_server(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """Regression: after a restart of PostgreSQL, the pools kept all slots for ten minutes, and ingest had none."""
+    clock, barrier = LoopClock(monkeypatch), asyncio.Barrier(2)
+    monkeypatch.setattr("psycopg_pool.sched_async.monotonic", asyncio.get_running_loop().time)
+    async with pool.Database(access.of(pool.Part.INGEST), prepare=False) as database:
+        await asyncio.gather(*(database.transact(lambda _: barrier.wait(), tenant=None) for _ in range(2)))
+        assert database.stats().connections == 2
+        for _ in range(3):
+            clock.advance(20)
+            await database.transact(lambda connection: connection.execute("SELECT"), tenant=None)
+        await until_async(lambda: database.stats().connections == 1)
 
 
 @pytest.mark.anyio

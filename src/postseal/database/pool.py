@@ -57,7 +57,8 @@ READ_POOL_SIZE = 4
 """Consumers read through a separate pool, so that they cannot starve ingestion."""
 SLOW_LOOKUP_S = 0.5
 """A lookup that takes this long is repeated on another connection, because the first connection may be frozen."""
-MAX_IDLE_S = 300.0
+MAX_IDLE_S = 15.0
+"""A pool closes one spare connection in this time. On a full server, another part of the service may need its slot."""
 CLOSE_WAIT_S = 0.25
 """How long closing waits for an attempt to connect. A process closes several pools in turn, so their waits add up."""
 
@@ -297,6 +298,8 @@ class Database:
         self._failures: dict[str, Failures] = {}
         self._log_throttle = Throttle()
         self._timeouts = 0
+        self.faults = 0
+        """The number of errors so far that no input can cause."""
         self._was_used = False
         self._following: asyncio.Task[None] | None = None
         self._looking_up = asyncio.Lock()
@@ -424,6 +427,7 @@ class Database:
                 result = await metered(work(connection), lambda: tenant)
             except psycopg.Error as error:
                 if not kind.startswith(OPTIONAL):
+                    self.faults += is_persistent(error)
                     self._failures.setdefault(kind, Failures()).add(error, tenant)
                 if (error.sqlstate or "").startswith(SERVER_FAULTS + ROW_FAULTS):
                     self._log_failure(error, kind)

@@ -21,7 +21,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.database.clock import boot_time
 from postseal.database.exchange import exchange
-from postseal.database.pool import ADVICE, CANNOT_CONNECT, Failures, describe_error
+from postseal.database.pool import ADVICE, CANNOT_CONNECT, Failures, describe_error, is_persistent
 from postseal.database.session import SERVER_FULL, NotConnected, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
@@ -154,6 +154,11 @@ class Committer:
         assert isinstance(refusal, Refusal)  # noqa: S101 - a refusal is never acknowledged
         return refusal
 
+    @property
+    def faults(self) -> int:
+        """Like `Database.faults`."""
+        return sum(connection.faults for connection in self._connections)
+
     async def probe(self) -> None:
         """Send an empty submission through the queue. Raises Unavailable unless it commits."""
         await self._submit(())
@@ -274,6 +279,7 @@ class CommitConnection:
             entries=KEY_USE_CACHE_ENTRIES, ttl_s=KEY_USE_INTERVAL_S, clock=boot_time
         )
         self._failures = Failures()
+        self.faults = 0
         self._log_throttle = Throttle()
         self._skip_locked_until_s = 0.0
         self._skips_locked = False
@@ -391,6 +397,7 @@ class CommitConnection:
         if entries and isinstance(error, psycopg.Error):
             tenant, *others = {entry.caller.tenant for entry in entries}
             self._failures.add(error, None if others else tenant)
+            self.faults += is_persistent(error)
         cause = cause_of(error)
         if isinstance(error, psycopg.OperationalError) and not error.sqlstate:  # libpq's messages quote no row.
             cause["why"] = first_line(error)

@@ -170,7 +170,7 @@ async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
 PROBE_DEADLINE_S = 3.0
 PROBE_CACHE_S = 1.0
 SPACE_EVERY_S = 60.0
-"""How often a ready process checks for a full volume, and checks the audit log.
+"""How often a ready process checks for a full volume, and checks the audit log, unless a request has met a fault.
 
 The first check writes a temporary file, which many servers log. The second reads an index once per tenant, and leaves
 a dead row for each pool.
@@ -287,6 +287,7 @@ class Readiness:
         self._valid_until_s: float = -math.inf
         self._had_space_s: float = -math.inf
         self._fault: str | None = None
+        self._faults = 0
         self._logged_cause: str | None = None
         self._logged_s: float = -math.inf
 
@@ -344,7 +345,9 @@ class Readiness:
                 for database in self._databases[:1]:  # Every role can read the grants of all roles.
                     await run(database, _probe_grants)
                     await run(database, self._gate.check)
-                    if self._fault or self._clock() - self._had_space_s >= SPACE_EVERY_S:
+                    earlier = self._faults
+                    self._faults = sum(each.faults for each in (self._committer, *self._watched))
+                    if self._fault or self._faults > earlier or self._clock() - self._had_space_s >= SPACE_EVERY_S:
                         await run(database, _probe_space)
                         if self._admin is not None:
                             await run(self._admin, _probe_audit_ids)
