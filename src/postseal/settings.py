@@ -46,7 +46,7 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     # Database
     data_dir: Annotated[
-        str | None, _meta("Directory of the embedded database; defaults to the user's data directory")
+        str | None, _meta("Directory for keys, state and the embedded database; defaults to the user's data directory")
     ] = None
     database_url: Annotated[
         str | None, _meta("URL of an external PostgreSQL 15 to 18: postgresql://owner@host/name")

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
+from pathlib import Path
 from unittest.mock import Mock
 
 import psycopg
@@ -23,11 +24,13 @@ from own_server import OwnServer, own_server
 from postseal import names
 from postseal.cli import output
 from postseal.database import session, transaction
-from postseal.database.access import Access, Reaper, connect_at_startup
+from postseal.database.access import Access, Reaper, WriteGate, connect_at_startup
 from postseal.database.migrate import find_failover_risk
 from postseal.database.pool import Database, Part, connect
+from postseal.database.wal_positions import FILE_NAME, positions
 from postseal.delivery import failover
 from postseal.errors import StartupError
+from postseal.logs import Throttle
 from postseal.settings import Settings
 from until import LoopClock, until, until_async
 
@@ -358,7 +361,7 @@ async def test_a_process_that_starts_after_a_promotion_notices_it(pair: Pair, mo
     with psycopg.connect(standby.access.owner, autocommit=True, target_session_attrs="any") as owner:
         until(lambda: owner.execute("SELECT FROM postseal.timelines").rowcount == 1)
         owner.execute("SELECT pg_promote()")
-    monkeypatch.setattr(failover, "_positions", {})
+    monkeypatch.setattr(positions, "_seen", {})
     assert await went_back(standby, conninfo)
 
 
@@ -385,6 +388,76 @@ async def test_older_files_of_the_same_server_are_noticed_but_a_restart_is_not(*
         if has_later_wal:
             execute(server, *["SELECT pg_switch_wal()", "ANALYZE postseal.timelines"] * 3)
         assert await went_back(server, conninfo)
+
+
+async def watch(server: OwnServer, conninfo: str, until_sql: str) -> None:
+    """Watch the server like a service, until two checks have followed the statement's first row."""
+    host = conninfo_to_dict(server.access.owner)["host"]
+    async with (
+        Database(make_conninfo(conninfo, host=host), prepare=False, size=1) as database,
+        failover.watched_database(database, gate := WriteGate(None), lease_s=60),
+    ):
+        with psycopg.connect(server.access.owner, autocommit=True) as owner:
+            await until_async(lambda: owner.execute(until_sql.encode()).rowcount)
+        for _ in range(3):
+            checked_s = gate._checked_s
+            await until_async(lambda: gate._checked_s > checked_s)  # noqa: B023 - it is awaited at once
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("fault", ["none", "older files", "old primary", "damaged record"])
+async def test_a_restarted_service_notices_a_server_that_is_behind_its_record(
+    pair: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+):
+    """Regression: the service reused delivery numbers, and deleted the payloads of a lost legal hold."""
+    primary, standby = pair
+    conninfo, data = primary.access.of(Part.DELIVERY), primary.home.data
+
+    def restart_service() -> None:
+        monkeypatch.setattr(positions, "_seen", {})
+        monkeypatch.setattr(positions, "_file", None)
+        positions.load(tmp_path)
+
+    monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.01)
+    restart_service()
+    await watch(primary, conninfo, "SELECT FROM postseal.timelines")
+    if fault == "old primary":
+        with psycopg.connect(standby.access.owner, autocommit=True, target_session_attrs="any") as owner:
+            until(lambda: owner.execute("SELECT FROM postseal.timelines").rowcount)
+            owner.execute("SELECT pg_promote()")
+        assert await went_back(standby, conninfo)  # A command, or another machine, begins the new timeline.
+        restart_service()
+        await watch(standby, conninfo, "SELECT FROM postseal.timelines WHERE timeline = 2")
+    else:
+        primary.stop()
+        subprocess.run(["cp", "-a", data, f"{data}.old"], check=True)
+        primary.start()
+        execute(primary, "UPDATE postseal.timelines SET seen_at = seen_at - interval '1 minute'")
+        await watch(primary, conninfo, "SELECT FROM postseal.timelines WHERE ticks > 0")
+    if fault == "older files":
+        primary.stop()
+        shutil.rmtree(data)
+        shutil.move(f"{data}.old", data)
+        primary.start()
+    if fault == "damaged record":
+        (tmp_path / FILE_NAME).write_bytes(b"\xff")
+    restart_service()
+    assert await went_back(primary, conninfo) == (fault in ("older files", "old primary"))
+
+
+@pytest.mark.anyio
+async def test_a_service_warns_if_it_cannot_save_the_position(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(positions, "_file", tmp_path / "missing" / FILE_NAME)
+    monkeypatch.setattr(failover, "SAVE_EVERY_S", 0.01)
+    monkeypatch.setattr(failover, "_save_throttle", Throttle())
+    with capture_logs() as logged:
+        async with (
+            Database(access.of(Part.DELIVERY), prepare=False, size=1) as database,
+            failover.watched_database(database, WriteGate(None), lease_s=60),
+        ):
+            await until_async(lambda: "wal_positions_not_saved" in [entry["event"] for entry in logged])
 
 
 @pytest.mark.anyio

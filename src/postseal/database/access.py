@@ -51,6 +51,7 @@ from postseal.database.transaction import (
     Connection,
     within_deadline,
 )
+from postseal.database.wal_positions import positions
 from postseal.errors import StartupError, Unavailable, WritesRefused
 from postseal.logs import Throttle, logging_errors
 from postseal.process import exit_if_signalled
@@ -172,6 +173,7 @@ def open_access(
     home = home_of(settings)
     if os.geteuid() == 0:
         _require_folders_of_root(settings, home)
+    positions.load(home)
     if settings.database_url is not None:
         passfile = Path(settings.roles_file) if settings.roles_file else home / "roles.pgpass"
         access = Access(conninfo_for(settings.database_url), passfile, settings.role_prefix)

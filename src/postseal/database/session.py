@@ -70,7 +70,8 @@ SLOW_CONNECT_S = 2.0
 """Connecting counts as slow after this time. A readiness probe must wait longer, or it would blame a slow commit."""
 PROMOTED_ADVICE = (
     "This process has left the earlier primary. Stop that server if it still runs. If the promotion was a mistake, "
-    "stop the promoted server and restart postseal. Commits on the server that you stop may be lost."
+    "stop the promoted server and postseal, and follow the checklist for a restore in docs/recovery.md. "
+    "Commits on the server that you stop may be lost."
 )
 TWO_PRIMARIES_ADVICE = (
     "Both servers accept writes on the same timeline, so postseal may use either. Stop the wrong one now, "
@@ -490,7 +491,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             return
         self._cluster, self._timeline = Cluster(frozenset(_hosts(conninfo)), system), int(timeline, 16)
         if self.is_superseded:
-            advice = "stop it, or restart postseal if you went back to it on purpose"
+            advice = "stop it. If you went back on purpose, follow the checklist for a restore in docs/recovery.md"
             raise psycopg.OperationalError(f"the primary at {host} was superseded by a promotion: {advice}")
         self._newest_timelines[self._cluster] = self._timeline
         if superseded := [each for each in self._open_sessions() if each.is_superseded]:

@@ -4,8 +4,8 @@ A failover to an asynchronous standby or a restore rolls the database back. Rece
 would refuse new deliveries that reuse them, so each destination skips ahead.
 
 The newest row of `timelines` identifies the last known server. Every transaction that assigns sequences compares that
-row with its own server, so detection survives restarts. A restored disk snapshot keeps the server's identity, so only a
-process that remembers a later position detects it.
+row with its own server, so detection survives restarts. A server that keeps its identity is compared with the later
+positions in `database/wal_positions.py` instead.
 """
 
 import asyncio
@@ -26,25 +26,22 @@ from postseal.database.access import WriteGate
 from postseal.database.migrate import find_failover_risk
 from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import NO_STANDBY, WAITS_FOR_STANDBY, Connection, execute_indexed
+from postseal.database.wal_positions import ENDED, Seen, positions
 from postseal.errors import Unavailable
 from postseal.logs import Throttle, logging_errors
 from postseal.rules.delivery import Backoff
-from postseal.tasks import in_background
+from postseal.tasks import in_background, repeating
+from postseal.threads import run_in_thread
 
 CHECK_EVERY_S: Final = 2.0
+SAVE_EVERY_S: Final = 5.0
 CLOCK_TOLERANCE_S: Final = 10.0
 DESTINATIONS_PER_CHECK: Final = 500
+NOT_SAVED_ADVICE: Final = "Make `data_dir` a writable directory, or postseal can miss a restore while it is stopped."
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 _skew_throttle = Throttle(every_s=3_600)
-
-Position = tuple[int, int]
-"""The write-ahead log's position, and `timelines.ticks`, which `check_clock` raises regularly.
-
-The log alone could hide a restore, because maintenance can advance it beyond the remembered position.
-"""
-_positions: dict[datetime, Position] = {}
-"""The latest position that this process has seen, keyed by the timeline's start time."""
+_save_throttle = Throttle(every_s=86_400)
 
 # A server is identified by its cluster, database, tables and PostgreSQL timeline. Promotion and point-in-time recovery
 # change that timeline. The position is the flushed one, so that a crash does not look like a rollback.
@@ -69,22 +66,17 @@ ON CONFLICT DO NOTHING
 """.replace("{server}", _SERVER)
 
 
-def seen_positions() -> dict[datetime, Position]:
-    """Return the known positions. Call this before sending READ_TIMELINE, since results can arrive out of order."""
-    return _positions.copy()
-
-
-def _advance_position(read: tuple[Any, ...], seen: dict[datetime, Position]) -> bool:
+def _advance_position(read: tuple[Any, ...], seen: Seen) -> bool:
     """Remember the position in a row from READ_TIMELINE. Return False instead if the row shows a rollback."""
     _, began_at, log, ticks, is_same_server = read
     seen_log, seen_ticks = seen.get(began_at, (0, 0))
     if not is_same_server or log < seen_log or ticks < seen_ticks:
         return False
-    _positions[began_at] = max((log, ticks), _positions.get(began_at, (0, 0)))
+    positions.advance(began_at, (log, ticks))
     return True
 
 
-async def check_timeline(connection: Connection, read: tuple[Any, ...] | None, seen: dict[datetime, Position]) -> int:
+async def check_timeline(connection: Connection, read: tuple[Any, ...] | None, seen: Seen) -> int:
     """Return the current timeline, given the row from READ_TIMELINE. Begins a new timeline after a rollback."""
     assert read is not None  # noqa: S101 - there is always a server
     timeline = read[0]
@@ -107,7 +99,7 @@ async def begin_timeline(connection: Connection, *, after: int | None = None) ->
 
 async def detect_rollback(connection: Connection) -> None:
     """Begin a new timeline if the database was rolled back."""
-    seen = seen_positions()
+    seen = positions.copy()
     await check_timeline(connection, await (await connection.execute(READ_TIMELINE)).fetchone(), seen)
 
 
@@ -138,7 +130,7 @@ async def find_rollback(connection: Connection) -> datetime | None:
 
     For a rollback that no process has recorded yet, the result is the current time.
     """
-    seen = seen_positions()
+    seen = positions.copy()
     [[now, is_standby]] = await (await connection.execute("SELECT now(), pg_is_in_recovery()")).fetchall()
     if not is_standby:  # READ_TIMELINE fails on a standby.
         [read] = await (await connection.execute(READ_TIMELINE)).fetchall()
@@ -372,6 +364,9 @@ async def infer_clock(connection: Connection, after: tuple[str, int]) -> tuple[s
     return await (await execute_indexed(connection, INFER_CLOCK, parameters)).fetchone() or ("", 0)
 
 
+EARLIER_TIMELINES: LiteralString = "SELECT began_at FROM timelines ORDER BY timeline DESC OFFSET 1 LIMIT 10"
+
+
 @asynccontextmanager
 async def watched_database(
     database: Database, gate: WriteGate, *, lease_s: float, on_risk: Callable[[str | None], None] = lambda _: None
@@ -389,6 +384,8 @@ async def watched_database(
         if is_waiting and not gate.is_standby_missing:
             _log.error("durability_problem", why=NO_STANDBY)
         gate.is_standby_missing = is_waiting
+        async for (began_at,) in await connection.execute(EARLIER_TIMELINES):
+            positions.advance(began_at, ENDED)  # An old primary never learns that its timeline has ended.
         await detect_rollback(connection)
         return await check_clock(connection, scan, lease_s=lease_s)
 
@@ -405,5 +402,12 @@ async def watched_database(
                 after = await database.transact(infer, tenant=None, kind=f"{OPTIONAL} clock")
             await asyncio.sleep(CHECK_EVERY_S)
 
-    async with in_background(run()):
+    async def save() -> None:
+        try:
+            await run_in_thread(positions.save)
+        except OSError as error:
+            if _save_throttle.admit():
+                _log.warning("wal_positions_not_saved", why=error.strerror, advice=NOT_SAVED_ADVICE)
+
+    async with repeating("positions", save, every_s=SAVE_EVERY_S, on_exit_s=1.0), in_background(run()):
         yield

@@ -14,8 +14,9 @@ from postseal.correlation import new_correlation_id
 from postseal.database import arrays
 from postseal.database.exchange import Statement, exchange, probe_locks
 from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, Connection
+from postseal.database.wal_positions import positions
 from postseal.delivery import broadcast_queue
-from postseal.delivery.failover import READ_TIMELINE, check_timeline, count_skipped, seen_positions, skip_lost
+from postseal.delivery.failover import READ_TIMELINE, check_timeline, count_skipped, skip_lost
 from postseal.delivery.queue import QueueKey, expire_replaced
 from postseal.errors import Unavailable
 from postseal.registry import signing_keys
@@ -201,7 +202,7 @@ async def lock_destinations(
     Call `finish_appending` before the commit.
     """
     parameters = {"tenant": tenant.encode(), "lock_timeout": lock_timeout.encode(), **_pack_names(tenant, names)}
-    seen = seen_positions()
+    seen = positions.copy()
     results = await exchange(connection, [statement(**parameters) for statement in _LOCK_AND_READ])
     _, rows, health, [(now_ms,)], keys, unfinished, [newest] = (result.rows for result in results)
     settled = dict(health)
