@@ -141,6 +141,17 @@ async def test_a_transaction_ignores_what_another_client_of_a_pooler_left_behind
         assert await read_in(flow, connection, read) == [(True, True, "on")]
 
 
+@pytest.mark.parametrize("flow", ["transaction", "exchange", "group"])
+@pytest.mark.parametrize(("at_login", "used"), [("off", "on"), ("local", "on"), ("remote_apply", "remote_apply")])
+async def test_a_commit_waits_for_the_standby_whatever_the_setting_was_at_login(
+    shared_access: Access, flow: str, at_login: str, used: str
+):
+    """Regression: a session kept `local` after the operator had corrected it, and a failover lost its events."""
+    conninfo = make_conninfo(shared_access.of(Part.INGEST), options=f"-c synchronous_commit={at_login}")
+    async with await connect(conninfo, prepare=False) as connection:
+        assert await read_in(flow, connection, Statement("SHOW synchronous_commit")()) == [(used,)]
+
+
 async def test_an_unresponsive_first_host_does_not_delay_connecting(
     shared_access: Access, monkeypatch: pytest.MonkeyPatch
 ):

@@ -67,9 +67,7 @@ def test_service_warns_while_commits_do_not_wait_for_the_standby(pair: Pair, mon
         until(lambda: b"postseal_failover_unsafe 0" in site.ask(get("/metrics")).body)
         with psycopg.connect(primary.access.owner, replication="true", application_name="pg_receivewal"):
             wait_for_warning("matches pg_receivewal")
-        execute(primary, "ALTER ROLE postseal_ingest SET synchronous_commit = local")
-        wait_for_warning("from local to on")
-    assert len({entry["why"] for entry in logged if entry["event"] == "failover_unsafe"}) == 3
+    assert len({entry["why"] for entry in logged if entry["event"] == "failover_unsafe"}) == 2
 
 
 def test_the_old_passwords_work_while_a_migration_waits_for_the_standby(monkeypatch: pytest.MonkeyPatch):

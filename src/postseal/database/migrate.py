@@ -715,16 +715,11 @@ async def find_durability_problem(connection: Connection) -> str | None:
     return problems[0] if problems and await count_pending(connection) == 0 else None
 
 
-# Returns a row if a standby is connected. Unprivileged roles cannot see `sync_state`, so this reads the settings,
-# including a `synchronous_commit` that is set for the service's other roles. The WHERE clause excludes backups and
+# Returns a row if a standby is connected. Unprivileged roles cannot see `sync_state`, so this reads the settings.
+# Only the owner's sessions can have `local`, because SET_BOUNDS overrides it. The WHERE clause excludes backups and
 # logical replication (which connects to a database), because they also appear in pg_stat_replication.
 READ_REPLICATION: LiteralString = """
-SELECT current_setting('synchronous_standby_names') = '',
-       current_setting('synchronous_commit') = 'local' OR EXISTS (
-           SELECT FROM pg_db_role_setting, regexp_replace(current_user, '[a-z]+$', '') AS prefix
-           WHERE pg_get_userbyid(setrole) IN (prefix || 'ingest', prefix || 'admin')
-             AND 'synchronous_commit=local' ILIKE ANY (setconfig)
-       )
+SELECT current_setting('synchronous_standby_names') = '', current_setting('synchronous_commit') = 'local'
 FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid)
 WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
 LIMIT 1

@@ -93,15 +93,15 @@ LIMIT_IDLE_TIME: LiteralString = f"SET LOCAL idle_in_transaction_session_timeout
 """Makes the server end the transaction of a frozen client. SET_BOUNDS includes this limit."""
 
 # The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
-# resets `synchronous_commit`, which another client of a pooler may have lowered. If it is then off, the transaction
-# turns it on, because a session that connected while it was off keeps that value after it is fixed.
+# resets `synchronous_commit`, which another client of a pooler may have lowered. If it is then `off` or `local`, the
+# transaction turns it on, because a session keeps the value from its login even after an operator has corrected it.
 # A higher `client_min_messages` would hide the warning of an unconfirmed commit.
 SET_BOUNDS: LiteralString = f"""
 SELECT set_config('client_min_messages', 'warning', true),
        set_config('row_security', {ROW_SECURITY}, true), set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
        set_config('statement_timeout', '{STATEMENT_TIMEOUT}', true),
        set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
-       CASE WHEN set_config('synchronous_commit', NULL, true) = 'off'
+       CASE WHEN set_config('synchronous_commit', NULL, true) IN ('off', 'local')
             THEN set_config('synchronous_commit', 'on', true) END,
        CASE WHEN current_setting('server_version_num')::int >= 170000
             THEN set_config('transaction_timeout', '{TRANSACTION_TIMEOUT}', true) END
