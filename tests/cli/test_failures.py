@@ -118,6 +118,18 @@ def test_a_credential_can_be_revoked_while_commits_are_not_durable(
     assert re.search(f"{cause}, so", ran.err)
 
 
+def test_a_change_warns_while_the_database_is_behind(on_database: Cli, access: Access) -> None:
+    """Regression: a legal hold went to an old primary without a word, and was gone when the new one returned."""
+    enrol(access)
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO timelines (timeline, server) VALUES (1, 'another server')")
+    assert on_database("hold", "list", "acme").err == ""
+    ran = on_database("hold", "place", "acme", "case-1", "--reason", "a claim")
+    assert (ran.code, "old primary" in ran.err) == (0, True)
+    assert on_database("recover").code == 0
+    assert on_database("hold", "place", "acme", "case-2", "--reason", "a claim").err == ""
+
+
 def test_port_in_use_is_reported_before_startup(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POSTSEAL_LOG_LEVEL", "error")
     with socket.create_server(("127.0.0.1", 0)) as taken:

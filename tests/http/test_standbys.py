@@ -403,7 +403,7 @@ async def watch(server: OwnServer, conninfo: str, until_sql: str) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("fault", ["none", "older files", "old primary", "damaged record"])
+@pytest.mark.parametrize("fault", ["none", "older files", "old primary", "damaged record", "readable record"])
 async def test_a_restarted_service_notices_a_server_that_is_behind_its_record(
     pair: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ):
@@ -432,7 +432,9 @@ async def test_a_restarted_service_notices_a_server_that_is_behind_its_record(
         primary.start()
         execute(primary, "UPDATE postseal.timelines SET seen_at = seen_at - interval '1 minute'")
         await watch(primary, conninfo, "SELECT FROM postseal.timelines WHERE ticks > 0")
-    if fault == "older files":
+    if fault == "readable record":
+        (tmp_path / FILE_NAME).chmod(0o644)
+    if fault in ("older files", "readable record"):
         primary.stop()
         shutil.rmtree(data)
         shutil.move(f"{data}.old", data)
@@ -440,7 +442,7 @@ async def test_a_restarted_service_notices_a_server_that_is_behind_its_record(
     if fault == "damaged record":
         (tmp_path / FILE_NAME).write_bytes(b"\xff")
     restart_service()
-    assert await went_back(primary, conninfo) == (fault in ("older files", "old primary"))
+    assert await went_back(primary, conninfo) == (fault not in ("none", "damaged record"))
 
 
 @pytest.mark.anyio

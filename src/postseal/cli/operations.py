@@ -55,6 +55,10 @@ Runner = Callable[[AnyOperation, Request], Any]
 Warn = Callable[[str], None]
 
 POLL_S: Final = 0.25
+WENT_BACK: Final = (
+    "warning: this database was restored, has failed over, or is an old primary. If a newer primary exists, "
+    "repeat this change there. Otherwise run `postseal recover`"
+)
 TENANT: Final = Field(
     "tenant", "tenant", str, inspect.StrType(), is_required=False, default=None, description="The tenant."
 )
@@ -366,12 +370,16 @@ def _runner(
 
 
 def _run_locally(session: Session, tenant: str | None, warn: Warn, operation: AnyOperation, request: Request) -> Any:
+    from postseal.delivery.failover import has_unrecorded_rollback  # noqa: PLC0415 - remote commands start faster
+
     async def run(access: Access) -> Any:
         async with AsyncExitStack() as stack:
             admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
             operator = Operator(admin, session.settings, session.account, tenant)
             gate = WriteGate(access.disk)
             await gate.refresh(admin)  # This logs a durability problem, which stops only new deliveries.
+            if operation.method == "POST" and await admin.transact(has_unrecorded_rollback, tenant=None):
+                warn(WENT_BACK)
             if operation.sends:
                 from postseal.delivery.enqueue import outbox_of  # noqa: PLC0415 - other commands start faster
 

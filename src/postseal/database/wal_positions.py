@@ -11,11 +11,10 @@ from typing import Final
 
 import msgspec
 
-from postseal.private_files import read_private, replace_private
+from postseal.private_files import replace_private
 
 FILE_NAME: Final = "wal-positions.json"
 MAX_SAVED: Final = 100
-MAX_FILE_BYTES: Final = 65_536
 
 Position = tuple[int, int]
 """The write-ahead log's position, and `timelines.ticks`, which rises every ten seconds while a service runs.
@@ -63,7 +62,7 @@ class Positions:
 
 def _read(file: Path) -> Seen:
     with suppress(OSError, ValueError):
-        saved = msgspec.json.decode(read_private(file, MAX_FILE_BYTES), type=Seen)
+        saved = msgspec.json.decode(file.read_bytes(), type=Seen)
         return {began_at: position for began_at, position in saved.items() if began_at.tzinfo}
     return {}
 

@@ -125,17 +125,21 @@ ORDER BY abs(date_part('epoch', at) - date_part('epoch', now())) LIMIT 1
 """
 
 
+async def has_unrecorded_rollback(connection: Connection) -> bool:
+    """Whether the database was rolled back, and no process has begun a new timeline yet. This fails on a standby."""
+    seen = positions.copy()
+    [read] = await (await connection.execute(READ_TIMELINE)).fetchall()
+    return bool(read[0]) and not _advance_position(read, seen)  # A new database has no timeline yet.
+
+
 async def find_rollback(connection: Connection) -> datetime | None:
     """Return when the cell or an active tenant last lost commits, or None. Writes nothing.
 
     For a rollback that no process has recorded yet, the result is the current time.
     """
-    seen = positions.copy()
     [[now, is_standby]] = await (await connection.execute("SELECT now(), pg_is_in_recovery()")).fetchall()
-    if not is_standby:  # READ_TIMELINE fails on a standby.
-        [read] = await (await connection.execute(READ_TIMELINE)).fetchall()
-        if read[0] and not _advance_position(read, seen):  # A new database has no timeline yet.
-            return now
+    if not is_standby and await has_unrecorded_rollback(connection):
+        return now
     [[latest]] = await (await connection.execute(LATEST_LOSS, [await last_rollback(connection)])).fetchall()
     return latest
 
