@@ -2,6 +2,8 @@
 
 import asyncio
 from collections import Counter, defaultdict
+from collections.abc import Iterable
+from itertools import chain, groupby, islice, zip_longest
 from typing import Literal, get_args
 
 import structlog
@@ -11,7 +13,7 @@ from postseal.delivery.queue import Claimed
 from postseal.rules.delivery import Code
 
 REPORT_EVERY_S = 10.0
-REPORT_EXAMPLES = 5
+REPORT_EXAMPLES = 20
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.reports")
 
@@ -53,7 +55,7 @@ class Reports:
             if not (destinations := self._destinations[kind]):
                 continue
             count = {"tenants" if kind == "expired" else "destinations": len(destinations)}
-            log = _log.bind(**count, examples=sorted(destinations)[:REPORT_EXAMPLES])
+            log = _log.bind(**count, examples=_choose_examples(destinations))
             codes = dict(self._codes.pop(kind, {}))
             match kind:
                 case "failing":
@@ -69,3 +71,9 @@ class Reports:
                 case "dead":
                     log.warning("deliveries_dead", deliveries=destinations.total(), codes=codes)
         self._destinations.clear()
+
+
+def _choose_examples(destinations: Iterable[str]) -> list[str]:
+    """Take the tenants' destinations in turn, so that one tenant's outage does not hide another's."""
+    by_tenant = [list(own) for _, own in groupby(sorted(destinations), lambda name: name.partition("/")[0])]
+    return sorted(islice(filter(None, chain.from_iterable(zip_longest(*by_tenant))), REPORT_EXAMPLES))

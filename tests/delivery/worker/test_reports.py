@@ -48,10 +48,19 @@ async def test_ten_thousand_dead_letters_are_one_line(monkeypatch: pytest.Monkey
             "log_level": "warning",
             "deliveries": 10_000,
             "destinations": 30,
-            "examples": [f"acme/apollo/erp-{n:02}" for n in range(5)],
+            "examples": [f"acme/apollo/erp-{n:02}" for n in range(20)],
             "codes": {"status_5xx": 10_000},
         }
     ]
+
+
+async def test_one_tenants_outage_does_not_hide_anothers():
+    collected = Reports()
+    with capture_logs() as logs:
+        for name in (*(f"acme/apollo/erp-{n}" for n in range(30)), "zeta/apollo/erp"):
+            collected.add("failing", name)
+        collected.flush()
+    assert (len(logs[0]["examples"]), logs[0]["examples"][-1]) == (20, "zeta/apollo/erp")
 
 
 async def test_the_last_line_about_a_destination_gives_its_state():
