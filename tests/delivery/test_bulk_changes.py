@@ -222,6 +222,23 @@ def test_send_now_ends_the_pauses_that_only_a_worker_knows(access: Access):
         assert owner.execute("SELECT resumes FROM destination_health").fetchall() == [(1,), (1,)]
 
 
+def test_an_interrupted_cancellation_leaves_the_oldest_deliveries(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each batch removed the head of an ordered queue, and a later delivery was sent in its place."""
+    recipients = [new_recipient(access, name) for name in ("a", "b", "c")]
+    for each in recipients:
+        each.publish(3)
+    left: list[int] = []
+    for transactions in (5, 7, 10):
+        with monkeypatch.context() as patch, suppress(TimeoutError):
+            interrupt_after(patch, transactions=transactions)
+            run_operation(access, cancel_all, PendingDeliveries())
+        queues = [each.rows("sequence", "queue") for each in recipients]
+        assert queues == [[(1,), (2,), (3,)][: len(queue)] for queue in queues]
+        left.append(sum(map(len, queues)))
+    assert left == [7, 2, 0]
+    assert_consistent(access)
+
+
 def test_cancelling_all_continues_after_a_delivery_that_ends_meanwhile(access: Access):
     orders = new_recipient(access)
     orders.publish(5)

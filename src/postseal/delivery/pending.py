@@ -396,8 +396,8 @@ class DueNow(Result):
 
 
 def _format_due(result: Document) -> str:
-    hint = "" if result["dueNow"] else " (disabled destinations and deliveries that need no change are skipped)"
-    return f"{result['dueNow']} due now{hint}"
+    hint = " (this skips disabled destinations, attempts in flight, and deliveries that are already due)"
+    return f"{result['dueNow']} due now{'' if result['dueNow'] else hint}"
 
 
 @operation(
@@ -437,6 +437,36 @@ async def cancel(
 ) -> Step:
     """Cancel deliveries in one statement. An attempt in flight may still arrive, but it is fenced and never retried."""
     return await _step(connection, CANCEL, **_listed_spans(tenant, spans), code=code, rows=batches * MAX_STEP_ROWS)
+
+
+# The first row that does not fit into a batch, if each destination starts with its newest delivery.
+FIRST_KEPT: LiteralString = """
+SELECT q.stream, q.sequence
+FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(after)s::bigint[], %(sequence)s::bigint[])
+     AS a (tenant, stream, after, through)
+CROSS JOIN LATERAL (
+    SELECT q.stream, q.sequence FROM queue q
+    WHERE q.tenant = a.tenant AND q.stream = a.stream AND q.sequence > a.after AND q.sequence <= a.through
+    ORDER BY q.sequence DESC LIMIT %(rows)s + 1
+) AS q
+OFFSET %(rows)s LIMIT 1
+"""
+
+
+async def _cancel_newest(
+    connection: Connection, tenant: str, spans: list[Span], _code: str | None
+) -> tuple[Step, list[Span]]:
+    """Cancel one batch, and also return the spans that remain.
+
+    A destination loses its newest deliveries first. If an ordered queue lost its head, the next delivery would be sent.
+    """
+    values = _listed_spans(tenant, spans) | {"rows": MAX_STEP_ROWS}
+    batch, remaining = spans, list[Span]()
+    if kept := await (await execute_indexed(connection, FIRST_KEPT, values)).fetchone():
+        index, sequence = [span.stream for span in spans].index(kept[0]), kept[1]
+        batch = [*spans[:index], spans[index]._replace(after=sequence)]
+        remaining = [spans[index]._replace(through=sequence), *spans[index + 1 :]]
+    return await cancel(connection, tenant, batch, batches=2), remaining  # A concurrent redrive can add rows.
 
 
 class CancelledDeliveries(Result):
@@ -483,7 +513,8 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
     steps: list[Step] = []
     if request.code is None:
         steps += await _change_all(operator, request, "delivery.cancel", cancel_unsigned, _HAS_UNSIGNED)
-    steps += await _change_all(operator, request, "delivery.cancel", partial(change_next, cancel), _HAS_QUEUED)
+    change = partial(change_next, cancel) if request.code else _cancel_newest
+    steps += await _change_all(operator, request, "delivery.cancel", change, _HAS_QUEUED)
     return CancelledDeliveries(sum(step.changed for step in steps), sum(step.in_flight for step in steps))
 
 
