@@ -143,6 +143,53 @@ def test_a_flip_in_the_index_of_rejected_events_hides_none(plane: Plane, home: P
     assert len(device.outbox.entries("rejected")) == 1
 
 
+def read_index(home: Path, name: str) -> tuple[int, bytes]:
+    """Return the offset and the content of a small index."""
+    with closing(sqlite3.connect(home / "device.db")) as database:
+        [[page]] = database.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", [name])
+    return (page - 1) * PAGE, (home / "device.db").read_bytes()[(page - 1) * PAGE : page * PAGE]
+
+
+def write_at(home: Path, offset: int, content: bytes) -> None:
+    with (home / "device.db").open("r+b") as file:
+        file.seek(offset)
+        file.write(content)
+
+
+@pytest.mark.parametrize("index", ["events_in_order", "events_pending", "events_by_key"])
+def test_a_lost_write_to_an_index_loses_no_event(plane: Plane, home: Path, opened: Opened, index: str):
+    """Regression: heartbeats filled the gaps in the index, and the repair kept them instead of the events."""
+    with Device(home) as device:
+        send(device, 1, 2)
+    stale = read_index(home, index)
+    with Device(home) as device:
+        send(device, 3, 4, 5)
+    write_at(home, *stale)
+    assert opened(home).sync().filled == 0  # `status` would find the damage first.
+    assert plane.numbers("sensor") == [1, 2, 3, 4, 5]
+
+
+def test_a_flip_in_the_index_of_idempotency_keys_drops_no_new_event(home: Path, opened: Opened):
+    with Device(home) as device:
+        device.send("heartbeat", data := beat(1), idempotency_key="key8")
+    offset, content = read_index(home, "events_by_key")
+    write_at(home, offset, content.replace(b"key8", b"key9"))
+    assert not opened(home).send("heartbeat", data, idempotency_key="key9").again
+
+
+def test_a_flip_in_the_index_of_acknowledged_events_deletes_no_pending_event(plane: Plane, home: Path, opened: Opened):
+    with Device(home) as device:
+        send(device, 1, 2)
+        device.sync()
+        send(device, 3)
+    offset, content = read_index(home, "events_acknowledged")
+    write_at(home, offset, content.replace(b"apollo\x02\x02", b"apollo\x02\x03"))  # The sequence, then the id.
+    with pytest.raises(Repaired):
+        (device := opened(home)).outbox.drop_acknowledged()
+    require_working(plane, device, 4)
+    assert plane.numbers("sensor") == [1, 2, 3, 4]
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("case", range(60))
 def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int, case: int):

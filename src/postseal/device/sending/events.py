@@ -231,8 +231,11 @@ class EventWriter:
         try:
             stored = decode_payload(raw)
             data, event_id = stored["data"], stored["eventId"]
+            is_same_key = (stored["route"]["project"], stored["idempotencyKey"]) == (project, key)
         except (ValueError, KeyError, TypeError):
             raise Damaged from None
+        if not is_same_key:  # The index points to another event.
+            raise Damaged
         if not is_canonical(canonical_json(data), {**event.data, "kind": event.kind}):
             raise EventConflict("this idempotency key was used for another event: nothing was stored")
         if state == "rejected" and reason != Reason.KIND_UNKNOWN:

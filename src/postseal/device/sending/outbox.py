@@ -83,7 +83,9 @@ class Stream:
 
 
 _STREAMS: Final = "SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams"
-_DELETE: Final = "DELETE FROM events WHERE id = :id"
+# The ids come from an index, which may be damaged. These conditions check the row itself.
+_DELETE_ACKNOWLEDGED: Final = "DELETE FROM events WHERE id = :id AND state = 'acknowledged'"
+_DROP: Final = "DELETE FROM events WHERE id = :id AND state = :state AND project = :project"
 _HAS_LEFT: Final = "EXISTS (SELECT 1 FROM streams s WHERE s.project = events.project AND NOT open)"
 _AWAITS_KIND: Final = f"state = 'rejected' AND reason = 'kind_unknown' AND NOT {_HAS_LEFT}"
 _RETAINS: Final = "EXISTS (SELECT 1 FROM events WHERE project = streams.project AND state = 'acknowledged')"
@@ -120,7 +122,8 @@ def _change_step(database: sqlite3.Connection, change: str, select: str, **value
     """Run `change` with the `:id` of each event in the first step of `select`, and return their sequences."""
     with closing(database.execute(select, values)) as cursor:
         rows = _take_step(cursor, lambda row: (row[2] or 0) + PAGE)  # Each event may change an index page.
-    database.executemany(change, [values | {"id": row[0]} for row in rows])
+    if rows and database.executemany(change, [values | {"id": row[0]} for row in rows]).rowcount != len(rows):
+        raise Damaged
     return [row[1] for row in rows]
 
 
@@ -200,7 +203,8 @@ class Outbox:
     @retry_repaired
     def drop(self, number: int) -> None:
         """Delete a rejected event, or a pending event of a project that the device has left. Raises DeviceError."""
-        delete = f"{_DELETE} AND (state = 'rejected' OR (state = 'pending' AND {_HAS_LEFT}))"
+        may_drop = f"state = 'rejected' OR (state = 'pending' AND {_HAS_LEFT})"
+        delete = f"DELETE FROM events WHERE id = :id AND ({may_drop})"  # noqa: S608 - constants
         with self._store.transaction() as database:
             if not database.execute(delete, {"id": number}).rowcount:
                 advice = "See `postseal device outbox list`. A pending event stays unless the device left its project."
@@ -213,7 +217,7 @@ class Outbox:
         if self.find_stream(project) is None:
             raise DeviceError(f"this device has no project {project}", "See `postseal device status`.")
         select = f"{_SIZED} INDEXED BY events_rejected WHERE state = 'rejected' AND project = :project"
-        count = self._change_all(_DELETE, select, project=project)
+        count = self._change_all(_DROP, select, project=project, state="rejected")
         self._store.write(_UNBLOCK_LEFT)  # This durable write also saves the deletions and the snapshot's counter.
         self._store.shrink()
         return count
@@ -230,7 +234,7 @@ class Outbox:
         count = 0
         for state in get_args(State) if rows[0][0] == RESTORED else ("pending", "rejected"):
             select = f"{_SIZED} WHERE state = '{state}' AND project = :project AND {_HAS_LEFT}"
-            count += self._change_all(_DELETE, select, project=project)
+            count += self._change_all(_DROP, select, project=project, state=state)
         self._store.write(_UNBLOCK_LEFT)
         return count
 
@@ -345,7 +349,8 @@ class Outbox:
         """
         with self._store.transaction(durable=False, ignores_shutdown=ignores_shutdown) as database:
             [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
-            if not _change_step(database, _DELETE, _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE, project=only_in):
+            select = _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE
+            if not _change_step(database, _DELETE_ACKNOWLEDGED, select, project=only_in):
                 return False
             [now_free_pages] = database.execute("PRAGMA freelist_count").fetchone()
         self._store.shrink((free_pages + now_free_pages) // 2)
@@ -362,7 +367,7 @@ class Outbox:
 
     def drop_acknowledged(self) -> None:
         """Delete all acknowledged events, and return their space to the file system."""
-        self._change_all(_DELETE, _EVICTABLE)
+        self._change_all(_DELETE_ACKNOWLEDGED, _EVICTABLE)
         self._store.shrink(has_floor=False)
 
     def unknown_kinds(self) -> set[str]:
@@ -504,14 +509,16 @@ class Outbox:
     def find_gaps(self, project: str, missing: Ranges) -> Ranges:
         """Return the missing sequences that have no event here either."""
         with self._store.reading() as database:
-            return [(gap[0], gap[-1]) for gap in _find_gaps(database, project, missing) if gap]
+            if gaps := [(gap[0], gap[-1]) for gap in _find_gaps(database, project, missing) if gap]:
+                _require_complete_index(database, project, gaps[0][0], gaps[-1][1])
+            return gaps
 
     def fill_gaps(self, project: str, missing: Ranges) -> int:
         """Add fillers for the missing sequences that have no event here either, and return their count.
 
         A full disk ends this early. Sending makes room, and the next comparison with the service finds the other gaps.
         """
-        count, begin = 0, partial(self._store.growing, RESERVE_BYTES // 2)
+        count, begin, missing = 0, partial(self._store.growing, RESERVE_BYTES // 2), self.find_gaps(project, missing)
         with suppress(OutboxFull):
             while True:
                 with self._store.reading() as database:
@@ -560,16 +567,16 @@ class Outbox:
         self._correct_future_times(project)
         cutoff_ms = now_ms - RETENTION_S * 1_000
         limits = {"rows": CHUNK_ROWS, "cutoff": cutoff_ms, "kept": RETAINED_EVENTS}
-        self._change_all(_DELETE, select, 0, project=project, above=0, **limits)
+        self._change_all(_DELETE_ACKNOWLEDGED, select, 0, project=project, above=0, **limits)
         if self._store.query(has_repeats, project):  # Recent repeats sort first, so they need a pass of their own.
-            self._change_all(_DELETE, select, 0, project=project, above=-MAX_INTEGER, **limits)
+            self._change_all(_DELETE_ACKNOWLEDGED, select, 0, project=project, above=-MAX_INTEGER, **limits)
         # Estimate the size of the acknowledged events. Assume the largest size for all others, to never overestimate.
         select = f"""
             SELECT (page_count - freelist_count) * {PAGE} - (SELECT total(pending + rejected) FROM streams) * ?
             FROM pragma_page_count, pragma_freelist_count"""  # noqa: S608 - a constant
         while self._store.query(select, MAX_PAYLOAD_BYTES + PAGE)[0][0] > RETAINED_BYTES:
             with self._store.transaction(durable=False) as database:
-                if not _change_step(database, _DELETE, _EVICTABLE):
+                if not _change_step(database, _DELETE_ACKNOWLEDGED, _EVICTABLE):
                     break
         self._store.shrink(STEP_BYTES // PAGE)  # New events soon fill a few free pages.
 
@@ -705,6 +712,19 @@ def _estimate_bytes(event: Event) -> int:
     with suppress(TypeError, ValueError, RecursionError):  # The writer reports invalid data.
         return min(len(msgspec.json.encode(event.data)), MAX_PAYLOAD_BYTES)
     return 0
+
+
+def _require_complete_index(database: sqlite3.Connection, project: str, first: int, last: int) -> None:
+    """Raise Damaged if the index lacks events. Fillers would take their sequences. This reads the whole table."""
+    select = """
+        SELECT count(*), total(sequence) FROM events {}
+        WHERE project = ? AND sequence BETWEEN ? AND ? AND state <> 'rejected'"""
+    in_index, in_table = (
+        database.execute(select.format(source), [project, first, last]).fetchone()
+        for source in ("INDEXED BY events_in_order", "NOT INDEXED")
+    )
+    if in_index != in_table:
+        raise Damaged
 
 
 def _find_gaps(database: sqlite3.Connection, project: str, missing: Ranges) -> Iterator[range]:
