@@ -281,7 +281,7 @@ def recover_database(
         datetime | None,
         Option(metavar="TIME", parser=_parse_time, help="List streams quiet since TIME. Default: the last restore."),
     ] = None,
-    skip: Annotated[bool, Option("--skip", help="Make destinations skip ahead after an undetected restore.")] = False,
+    skip: Annotated[bool, Option("--skip", help="Record a restore of files, so that sequences skip ahead.")] = False,
     dry_run: Annotated[bool, Option("--dry-run", help="Change nothing.")] = False,
 ) -> None:
     """Report leases, dead letters and gaps, and release expired leases."""
