@@ -8,6 +8,7 @@ from itertools import pairwise
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from plane import Opened, Plane, beat, send
@@ -167,6 +168,25 @@ def test_a_lost_write_to_an_index_loses_no_event(plane: Plane, home: Path, opene
     write_at(home, *stale)
     assert opened(home).sync().filled == 0  # `status` would find the damage first.
     assert plane.numbers("sensor") == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize(("index", "state"), [("events_pending", "pending"), ("events_acknowledged", "acknowledged")])
+def test_an_event_that_the_service_lacks_is_sent_although_its_index_has_lost_it(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, index: str, state: str
+):
+    """Regression: the gap stayed open for good. The later events fill a batch, which hides the wrong count."""
+    monkeypatch.setattr("postseal.device.sending.batches.BATCH_EVENTS", 2)
+    stale = read_index(home, index)
+    with Device(home) as device:
+        send(device, 1)
+        device._store.write("UPDATE events SET state = ?", state)  # If acknowledged, a restore has lost the event.
+    write_at(home, *stale)
+    send(device := opened(home), 2, 3, 4)
+    with monkeypatch.context() as patch:  # As if the window stayed full: the last batch would reveal the damage.
+        patch.setattr(device.outbox, "settle", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            device.sync()
+    assert plane.numbers("sensor")[0] == 1
 
 
 def test_a_flip_in_the_index_of_idempotency_keys_drops_no_new_event(home: Path, opened: Opened):

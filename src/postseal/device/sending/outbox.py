@@ -499,7 +499,16 @@ class Outbox:
         select = f"""
             {_SIZED} WHERE project = :project AND state = 'acknowledged' AND sequence > :after AND sequence <= :last
             ORDER BY sequence"""
-        return sum(self._change_all(update, select, first - 1, project=project, last=last) for first, last in missing)
+        count = sum(self._change_all(update, select, first - 1, project=project, last=last) for first, last in missing)
+        compare = """
+            SELECT (SELECT count(*) FROM events INDEXED BY events_in_order
+                    WHERE state <> 'rejected' AND project = ?1 AND sequence BETWEEN ?2 AND ?3)
+                 = (SELECT count(*) FROM events INDEXED BY events_pending
+                    WHERE state = 'pending' AND project = ?1 AND sequence BETWEEN ?2 AND ?3)"""
+        with self._store.reading() as database:
+            if not all(database.execute(compare, [project, *gap]).fetchone()[0] for gap in missing):
+                raise Damaged  # An index has lost an event that the service lacks, so that event would never be sent.
+        return count
 
     def count_acknowledged(self, project: str, through: int) -> int:
         """Count the acknowledged events that the device still keeps, up to a sequence."""
