@@ -130,6 +130,14 @@ def test_a_change_warns_while_the_database_is_behind(on_database: Cli, access: A
     assert on_database("hold", "place", "acme", "case-2", "--reason", "a claim").err == ""
 
 
+def test_a_change_succeeds_although_the_timeline_cannot_be_read(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    enrol(access)
+    monkeypatch.setattr("postseal.delivery.failover.READ_TIMELINE", "SELECT pg_switch_wal()")  # It needs a privilege.
+    assert on_database("credential", "revoke", "acme", "--all", "--yes").out == "1 revoked\n"
+
+
 def test_port_in_use_is_reported_before_startup(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POSTSEAL_LOG_LEVEL", "error")
     with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AsyncExitStack, closing, contextmanager
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from inspect import Parameter, Signature
@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
 from uuid import uuid4
 
 import msgspec
+import psycopg
 from msgspec import inspect
 from typer import Argument, BadParameter, Option, Typer
 
@@ -378,8 +379,9 @@ def _run_locally(session: Session, tenant: str | None, warn: Warn, operation: An
             operator = Operator(admin, session.settings, session.account, tenant)
             gate = WriteGate(access.disk)
             await gate.refresh(admin)  # This logs a durability problem, which stops only new deliveries.
-            if operation.method == "POST" and await admin.transact(has_unrecorded_rollback, tenant=None):
-                warn(WENT_BACK)
+            with suppress(psycopg.Error):  # A failure of this check must not prevent a revocation.
+                if operation.method == "POST" and await admin.transact(has_unrecorded_rollback, tenant=None):
+                    warn(WENT_BACK)
             if operation.sends:
                 from postseal.delivery.enqueue import outbox_of  # noqa: PLC0415 - other commands start faster
 

@@ -28,7 +28,7 @@ ENDED: Final[Position] = (2**63 - 1, 2**63 - 1)
 
 
 class Positions:
-    """The positions that this process has seen, and those that earlier processes have saved."""
+    """The positions that this process has seen, or has loaded from the file of earlier processes."""
 
     def __init__(self) -> None:
         self._seen: Seen = {}
