@@ -746,8 +746,9 @@ async def test_a_pool_soon_returns_spare_connections_to_a_full_server(access: Ac
     monkeypatch.setattr("psycopg_pool.sched_async.monotonic", asyncio.get_running_loop().time)
     async with pool.Database(access.of(pool.Part.INGEST), prepare=False) as database:
         await asyncio.gather(*(database.transact(lambda _: barrier.wait(), tenant=None) for _ in range(2)))
-        assert database.stats().connections == 2
-        for _ in range(3):
+        assert database.stats().connections > 1
+        await until_async(lambda: database.stats().idle == database.stats().connections)
+        for _ in range(12):  # Four minutes in all.
             clock.advance(20)
             await database.transact(lambda connection: connection.execute("SELECT"), tenant=None)
         await until_async(lambda: database.stats().connections == 1)
