@@ -20,6 +20,7 @@ from raw_http import get
 from served import running_site
 from structlog.testing import capture_logs
 
+from fleet import as_owner
 from own_server import OwnServer, own_server
 from postseal import names
 from postseal.cli import output
@@ -443,6 +444,18 @@ async def test_a_restarted_service_notices_a_server_that_is_behind_its_record(
         (tmp_path / FILE_NAME).write_bytes(b"\xff")
     restart_service()
     assert await went_back(primary, conninfo) == (fault not in ("none", "damaged record"))
+
+
+@pytest.mark.parametrize(
+    ("newest", "ended"),
+    [("1/2/3/00000002", 1), ("1/2/3/00000001", 0), ("1/9/9/00000001", 0)],
+    ids=["promoted", "same", "copy"],
+)
+def test_only_a_promotion_ends_a_timeline(access: Access, newest: str, ended: int):
+    """A service on a restored copy must not make the original look like an old primary."""
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO timelines (timeline, server) VALUES (1, '1/2/3/00000001'), (2, %s)", [newest])
+        assert owner.execute(failover.ENDED_TIMELINES).rowcount == ended
 
 
 @pytest.mark.anyio

@@ -24,7 +24,7 @@ The log alone could hide a restore, because maintenance can advance it beyond th
 Seen = dict[datetime, Position]
 """The latest position on each timeline, by the timeline's start time. That time also tells databases apart."""
 ENDED: Final[Position] = (2**63 - 1, 2**63 - 1)
-"""The position of a timeline that has a successor. Every server that is still on this timeline is behind."""
+"""The position of a timeline that a promotion has ended. Every server that is still on this timeline is behind."""
 
 
 class Positions:

@@ -368,7 +368,15 @@ async def infer_clock(connection: Connection, after: tuple[str, int]) -> tuple[s
     return await (await execute_indexed(connection, INFER_CLOCK, parameters)).fetchone() or ("", 0)
 
 
-EARLIER_TIMELINES: LiteralString = "SELECT began_at FROM timelines ORDER BY timeline DESC OFFSET 1 LIMIT 10"
+# The timelines from before a promotion: their `server` differs only in PostgreSQL's timeline, the last 8 characters.
+# A copy from `postseal restore` has the same history, but must not end the timeline of its original.
+ENDED_TIMELINES: LiteralString = """
+SELECT began_at FROM (
+    SELECT began_at, server, first_value(server) OVER (ORDER BY timeline DESC) AS newest
+    FROM timelines ORDER BY timeline DESC LIMIT 10
+) AS recent
+WHERE server <> newest AND left(server, -8) = left(newest, -8)
+"""
 
 
 @asynccontextmanager
@@ -388,7 +396,7 @@ async def watched_database(
         if is_waiting and not gate.is_standby_missing:
             _log.error("durability_problem", why=NO_STANDBY)
         gate.is_standby_missing = is_waiting
-        async for (began_at,) in await connection.execute(EARLIER_TIMELINES):
+        async for (began_at,) in await connection.execute(ENDED_TIMELINES):
             positions.advance(began_at, ENDED)  # An old primary never learns that its timeline has ended.
         await detect_rollback(connection)
         return await check_clock(connection, scan, lease_s=lease_s)
