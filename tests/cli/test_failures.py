@@ -130,11 +130,12 @@ def test_a_change_warns_while_the_database_is_behind(on_database: Cli, access: A
     assert on_database("hold", "place", "acme", "case-2", "--reason", "a claim").err == ""
 
 
+@pytest.mark.parametrize("sqlstate", ["42501", "55P03"], ids=["missing privilege", "lock timeout"])
 def test_a_change_succeeds_although_the_timeline_cannot_be_read(
-    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, sqlstate: str
 ) -> None:
     enrol(access)
-    monkeypatch.setattr("postseal.delivery.failover.READ_TIMELINE", "SELECT pg_switch_wal()")  # It needs a privilege.
+    monkeypatch.setattr("postseal.delivery.failover.READ_TIMELINE", f"DO $$ BEGIN RAISE SQLSTATE '{sqlstate}'; END $$")
     assert on_database("credential", "revoke", "acme", "--all", "--yes").out == "1 revoked\n"
 
 

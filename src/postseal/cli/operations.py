@@ -379,7 +379,7 @@ def _run_locally(session: Session, tenant: str | None, warn: Warn, operation: An
             operator = Operator(admin, session.settings, session.account, tenant)
             gate = WriteGate(access.disk)
             await gate.refresh(admin)  # This logs a durability problem, which stops only new deliveries.
-            with suppress(psycopg.Error):  # A failure of this check must not prevent a revocation.
+            with suppress(psycopg.Error, Unavailable):  # A failure of this check must not prevent a revocation.
                 if operation.method == "POST" and await admin.transact(has_unrecorded_rollback, tenant=None):
                     warn(WENT_BACK)
             if operation.sends:
