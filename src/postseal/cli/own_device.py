@@ -35,7 +35,7 @@ from postseal.device.network.http import HttpClient, Session, is_allowed_url
 from postseal.device.receiving.claims import MAX_WAIT_S
 from postseal.device.receiving.commands import Handler
 from postseal.device.receiving.results import WAITING, Results
-from postseal.device.report import NO_RECEIVER, RECEIVER_CHOICES, send_fault_from_snapshot
+from postseal.device.report import NO_RECEIVER, START_RECEIVER, send_fault_from_snapshot
 from postseal.device.sending.sender import explain_blocked, rejected_condition
 from postseal.device.status import LATENCY, SYNC_ADVICE
 from postseal.device.storage.conditions import TRANSPORT, Condition, condition_log
@@ -601,7 +601,7 @@ def _status(args: Namespace) -> None:
             for each in status.conditions
         )
         if not (is_receiving or is_explained):  # No condition: many devices only send.
-            echo(f"No process is receiving commands now. To receive them, start {RECEIVER_CHOICES}")
+            echo(f"No process is receiving commands now. {START_RECEIVER}")
         return
     identity = record(status.identity) if status.identity else {}
     public = ("tenant", "device", "url", "keyid", "credentialExpiresMs", "contactMs", "skewMs")

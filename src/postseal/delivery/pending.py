@@ -390,7 +390,7 @@ async def send_now(connection: Connection, tenant: str, spans: Sequence[Span], *
 
 
 class DueNow(Result):
-    """The number of deliveries that became due. It includes at most 1,000 that only waited for a pause."""
+    """The number of deliveries or webhooks that became due. It counts at most 1,000 paused deliveries."""
 
     due_now: int
 

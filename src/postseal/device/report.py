@@ -43,7 +43,9 @@ SMALL_REPORT_BYTES: Final = 16_384  # Some proxies refuse a larger body.
 SYNC_PAUSE_S: Final = 26 * 3_600.0  # A timer may sync only once a day. Older events count as stalled.
 RECEIVE_PAUSE_S: Final = 900.0  # A timer may run the receiver. The service's alert allows the same time.
 NO_RECEIVER: Final = ("receiver", "not_receiving")  # A condition's subject and code.
-RECEIVER_CHOICES: Final = "the application with a handler, or run `postseal device receive --follow --exec PROGRAM`."
+START_RECEIVER: Final = (
+    "Start the application with a handler, or run `postseal device receive --follow --exec PROGRAM`."
+)
 CLAIM_SUBJECTS: Final = ("command", "failed command", "prompt delivery", "settling", "receiving")  # Prefixes.
 
 
@@ -119,7 +121,7 @@ class Reporter:
                 expire_markers(home, ABANDONED_S)
         elif not (self._has_receiver() or self._find_fault()):  # A fault also stops a running receiver.
             problem = "commands wait, and no process receives them"
-            home.conditions.report(*NO_RECEIVER, problem, f"Start {RECEIVER_CHOICES}")
+            home.conditions.report(*NO_RECEIVER, problem, START_RECEIVER)
         elif stuck := next((each for each in home.find_stuck() if each.subject == "receiving"), None):
             home.conditions.report("receiver", stuck.code, stuck.text, stuck.advice)  # That process cannot log it.
 

@@ -21,7 +21,7 @@ from postseal.delivery.destination_secrets import (
     secrets_view,
 )
 from postseal.delivery.destinations import Url
-from postseal.delivery.pending import admin_paths
+from postseal.delivery.pending import DueNow, admin_paths
 from postseal.errors import AdminError, Reason
 from postseal.feed import subscriptions
 from postseal.feed.events import KindFilter
@@ -238,12 +238,6 @@ class FailingWebhooks(Request):
     project: ProjectFilter = None
 
 
-class DueWebhooks(Result):
-    """The number of webhooks that became due."""
-
-    due_now: int
-
-
 class _Failing(Struct):
     tenant: str
     project: str
@@ -268,7 +262,7 @@ ORDER BY tenant, project, subscription
     command="webhook send-now [TENANT] [PROJECT] --all",
     show="{dueNow} due now",
 )
-async def send_all_webhooks_now(operator: Operator, request: FailingWebhooks) -> DueWebhooks:
+async def send_all_webhooks_now(operator: Operator, request: FailingWebhooks) -> DueNow:
     """Retry all failing webhooks now."""
     due, fenced = 0, await operator.transact(Operator.find_fenced)
     for each in await operator.transact(Operator.fetch, _Failing, FIND_FAILING, request):
@@ -278,7 +272,7 @@ async def send_all_webhooks_now(operator: Operator, request: FailingWebhooks) ->
         with operator.skip_if_blocked(each.tenant, each.project), suppress(_WebhookMissing):
             await operator.for_tenant(each.tenant).transact(send_webhook_now.function, name)
             due += 1
-    return DueWebhooks(due)
+    return DueNow(due)
 
 
 class WebhookRotation(SubscriptionName):

@@ -14,7 +14,7 @@ from postseal.delivery.store import new_id
 from postseal.errors import AdminError, Reason
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.registry.devices import DeviceName, require_visible
-from postseal.registry.fields import ProjectFilter, ProjectId, Request, Result, doc
+from postseal.registry.fields import Id, ProjectFilter, ProjectId, Request, Result, doc
 from postseal.registry.operation import Document, Operator, Table, View, operation
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import OUTBOX_RETRY, SERVICE_KEY_PREFIX
@@ -28,7 +28,7 @@ KEY_PREFIX: Final = f"{SERVICE_KEY_PREFIX}{OUTBOX_RETRY}:"
 class RejectedEventQuery(DeviceName):
     """The rejected events of a device, in one project or in all."""
 
-    project: ProjectFilter = None
+    project: Annotated[Id | None, doc("The project of the events.")] = None
 
 
 class RejectedEventList(Result):
