@@ -3,6 +3,7 @@
 import shutil
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ from plane import Opened, Plane, send, set_url
 from several_projects import FORBIDDEN, PROJECTS, projects_in
 
 from postseal.device import Command, Device, Unreachable, background, workers
+from postseal.device.identity import read_identity
 from postseal.device.sending import batches, sender, sync
 from postseal.device.storage.home import GIVE_WAY_S
 from postseal.device.storage.locks import FileLock
@@ -50,6 +52,41 @@ def test_hanging_upkeep_delays_neither_events_nor_commands(
                 until(lambda: plane.cursor("sensor", "hermes") == (1, 1) and handled != [])
         finally:
             may_end.set()
+
+
+@pytest.mark.parametrize("has_earlier_result", [False, True])
+def test_a_hanging_renewal_delays_no_result_of_a_single_receive(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, *, has_earlier_result: bool
+):
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("postseal.device.client.UPLOAD_POLL_S", 0.01)
+    device._workers.upkeep._wait_s, hangs, may_end = 3_600.0, threading.Event(), threading.Event()
+    if has_earlier_result:  # Its upload starts the upkeep before the new command runs.
+        plane.deliver("sensor")
+        device._receive(lambda _: {}, wait_s=0, stop=threading.Event())
+    device._store.write("UPDATE device SET credential_renews_ms = 0")
+
+    def hang(request: bytes) -> None:
+        if b"/v1/device/credential" in request:
+            hangs.set()
+            may_end.wait(600)
+
+    def handle(_: Command) -> dict[str, object]:
+        if has_earlier_result:
+            until(lambda: hangs.is_set() and not device._home.is_locked("syncing"))
+        return {}
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, hang)) as port, ThreadPoolExecutor() as pool:
+        set_url(device, f"http://127.0.0.1:{port}")
+        call = pool.submit(device.receive, handle)
+        try:
+            until(lambda: hangs.is_set() and plane.cursor("sensor", "apollo")[0] == 1 + has_earlier_result)
+            assert not call.done()  # The process may exit after the call, so it waits for the renewal.
+        finally:
+            may_end.set()
+        assert call.result().handled == 1
+    assert not read_identity(device._store).is_renewal_due
 
 
 def test_hanging_upkeep_delays_only_the_first_sync(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

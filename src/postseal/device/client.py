@@ -256,12 +256,20 @@ class Device:
         failure = self._upload_while_receiving(earlier, handler, report, claim)
         if failure and report.claimed:  # The results of the handled commands must not wait for a later call.
             upload()
-        self._workers.upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop, waits=True)
+        upkeep = self._workers.upkeep
+        upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop)  # The results do not wait for it.
+        if not failure:
+            handled = report.projects if report.claimed > report.deferred else ()
+            self._upload_results((self._find_unsent() - earlier).union(handled), handler, report)
+        upkeep.wait()
+        if not isinstance(failure, Unreachable):  # Under a rate limit, a report would delay the next claim.
+            self._workers.report_after_receive()
         if failure:
-            if not isinstance(failure, Unreachable):  # Under a rate limit, a report would delay the next claim.
-                self._workers.report_after_receive()
             raise failure
-        projects = (self._find_unsent() - earlier).union(report.projects if report.claimed > report.deferred else ())
+        return report
+
+    def _upload_results(self, projects: set[str], handler: Handlers, report: ReceiveReport) -> None:
+        """Sync the projects' results, and then the results of the commands that arrived meanwhile."""
         with suppress(DeviceError):  # The results stay in the outbox, and the next call tries again.
             for _ in range(MAX_UPLOADS):
                 report.projects.clear()
@@ -269,8 +277,6 @@ class Device:
                 if not report.projects:  # No command has arrived during the upload.
                     break
                 projects = report.projects & self.outbox.projects_with_results()
-        self._workers.report_after_receive()
-        return report
 
     def _find_unsent(self) -> set[str]:
         """Return the projects with pending results, unless a running sync sends them."""
@@ -313,18 +319,16 @@ class Device:
                 errors.append(error)
             has_ended.set()
 
-        thread, failure, pause_s, backoff = None, None, UPLOAD_POLL_S, Backoff()
-        if projects:
-            with suppress(OSError):  # The sync reports it.
-                load_lazy_modules()  # A child that a handler forks during a thread's import deadlocks on it.
-            with suppress(Unreachable):  # No thread can start. The claim needs one too, and reports the error.
-                thread = start_timer(0, copy_context().run, upload)  # The context holds the current span.
+        failure, pause_s, backoff, claimed = None, UPLOAD_POLL_S, Backoff(), report.claimed
+        thread = _start_upload(upload) if projects else None
         try:
             try:
                 first_claim()
             except (Unreachable, OutboxFull, HomeUnusable) as error:
                 failure = error
             while thread and not has_ended.wait(pause_s):
+                if report.claimed > claimed and self._workers.upkeep.is_running and self._find_unsent():
+                    self._upload_briefly(threading.Event())  # The thread's sync has ended, but its upkeep may hang.
                 started_s, pause_s, claimed = time.monotonic(), UPLOAD_POLL_S, report.claimed
                 is_throttled = system.uptime_s() - self._workers.session.throttled_s < LONGEST_PAUSE_S
                 if self._home.is_locked("receiving") or is_throttled:
@@ -439,6 +443,15 @@ class Device:
                 raise
             self._home.conditions.clear("recovery")
             self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))
+
+
+def _start_upload(upload: Callable[[], None]) -> threading.Thread | None:
+    """Return None if no thread can start. The claim needs a thread too, and reports the error."""
+    with suppress(OSError):  # The sync reports it.
+        load_lazy_modules()  # A child that a handler forks during a thread's import deadlocks on it.
+    with suppress(Unreachable):
+        return start_timer(0, copy_context().run, upload)  # The context holds the current span.
+    return None
 
 
 def _require_handlers(handler: Handlers) -> None:

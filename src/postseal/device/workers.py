@@ -150,14 +150,20 @@ class _Upkeep:
     def start(self, steps: Sequence[Callable[[], object]], stop: threading.Event, *, waits: bool = False) -> None:
         """Run the steps unless earlier steps still run. Set `waits` if the process may exit after the call."""
         if waits:
-            self._wait()
-        if not (self.thread and self.thread.is_alive()):
+            self.wait()
+        if not self.is_running:
             with suppress(Unreachable):  # No thread can start. The sync needs one too, and reports the error.
                 self.thread = start_timer(0, self._run, steps, stop)
         if waits:
-            self._wait()
+            self.wait()
 
-    def _wait(self) -> None:
+    @property
+    def is_running(self) -> bool:
+        """Whether steps are running."""
+        return bool(self.thread and self.thread.is_alive())
+
+    def wait(self) -> None:
+        """Wait for the running steps, unless an earlier wait was slow."""
         started_s = time.monotonic()
         if self.thread:
             self.thread.join(self._wait_s)
