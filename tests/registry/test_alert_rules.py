@@ -114,8 +114,8 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     broken = f"""
         {SILENCE}, cloned_at = now(), disk_free_bytes = 1e6, last_event_at = NULL, rejected = 1 WHERE device = 'sensor';
         UPDATE presence SET lost_events = 3 WHERE device = 'sensor';
-        UPDATE destination_health SET failing_since = now() WHERE stream = {orders.stream};
-        UPDATE webhooks SET failing_since = now();
+        UPDATE destination_health SET failing_since = now(), last_code = 'status_5xx' WHERE stream = {orders.stream};
+        UPDATE webhooks SET failing_since = now(), last_code = 'connect_failed';
         UPDATE feed_ranges SET appended_at = now() - interval '1 hour';
         UPDATE credentials SET revoked_at = now() WHERE device IN ('locked', 'gone');
         UPDATE devices SET retired_at = now() WHERE device = 'gone';
@@ -151,6 +151,10 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     [advice] = [each.detail for each in first.items + rest.items if each.kind == "device_silent"]
     assert "disk space" in advice
     assert REPORT_PATH in advice
+    # Only a failure without a response can have its cause in the service, such as a proxy that is down.
+    assert [each.subject for each in first.items + rest.items if "attempt_failed" in each.detail] == [
+        "subscription/billing"
+    ]
     assert rest.items[-1].detail.partition(":")[0] == "has events that are not delivered to its webhook"
     assert [each.detail for each in first.items + rest.items if not re.search(": .*`", each.detail)] == []
 

@@ -131,9 +131,13 @@ FROM destinations d
 CROSS JOIN LATERAL (SELECT * FROM destination_health WHERE tenant = d.tenant AND stream = d.stream LIMIT 1) AS h
 WHERE d.tenant = %(tenant)s AND d.mode = 'push'
 """
+# Without a status, the cause can be the worker's own proxy, resolver or settings.
+_MAY_BE_OURS: LiteralString = """CASE WHEN NOT starts_with(last_code, 'status_')
+    THEN ' (the cause may be in the service: see `attempt_failed` in the log of its worker)' END"""
 DESTINATION_FAILS: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
-       concat('fails with ', h.last_code, ': check the receiver with `postseal destination test`, then ', CASE
+       concat('fails with ', h.last_code, {_MAY_BE_OURS},
+              ': check the receiver with `postseal destination test`, then ', CASE
            WHEN d.disabled_reason = 'gone' THEN 'run `postseal destination enable`'
            WHEN d.highest > h.settled THEN 'run `postseal delivery send-now`'
            WHEN {FAILING} THEN 'run `postseal dead-letter redrive` or `postseal dead-letter dismiss`'
@@ -141,12 +145,13 @@ SELECT d.project, 'destination/' || d.destination,
 {PUSH_DESTINATIONS}
   AND {IN_USE} AND {UNHEALTHY}
 """
-WEBHOOK_FAILS: LiteralString = """
+WEBHOOK_FAILS: LiteralString = f"""
 SELECT project, 'subscription/' || subscription,
-       concat('has a webhook that fails with ', last_code, ': fix the receiver, then run `postseal webhook send-now`')
+       concat('has a webhook that fails with ', last_code, {_MAY_BE_OURS},
+              ': check the receiver, then run `postseal webhook send-now`')
 FROM webhooks JOIN subscription_cursors c USING (tenant, project, subscription) JOIN feeds f USING (tenant, project)
 WHERE tenant = %(tenant)s AND failing_since IS NOT NULL AND c.position < f.head
-"""
+"""  # noqa: S608 - a constant
 PUSH_STALLED: LiteralString = """
 SELECT d.project, 'destination/' || d.destination,
        'has overdue deliveries that no worker sends: start `postseal worker`, or read its log'
