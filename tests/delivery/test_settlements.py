@@ -237,6 +237,16 @@ def test_failing_lasts_from_the_first_failure(access: Access):
     assert times[0] == times[1]
 
 
+def test_failing_does_not_begin_in_the_future_after_the_clock_was_set_back(access: Access):
+    orders = new_recipient(access)
+    orders.publish(1)
+    orders.as_owner(
+        "UPDATE destination_health SET failing_since = now() + '2 days', last_failure_at = now() + '2 days'"
+    )
+    orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX))
+    assert orders.rows("failing_since <= now()", "destination_health", "stream") == [(True,)]
+
+
 @pytest.mark.parametrize("is_throttled", [True, False])
 def test_a_refunded_refusal_after_a_success_is_a_failure_unless_it_is_a_rate_limit(access: Access, is_throttled: bool):
     """Regression: a 401 for a wrong clock passed for a rate limit, so the status blamed the workers."""

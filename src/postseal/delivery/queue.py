@@ -52,9 +52,11 @@ QueueKey = tuple[int, int]
 
 # When the destination's uninterrupted run of failures began, or NULL. A pending delivery is tried at least every two
 # hours. After a longer gap the destination was idle or no worker ran, so earlier failures do not count.
-_ONGOING_SINCE: LiteralString = (
-    "CASE WHEN h.last_failure_at > statement_timestamp() - interval '3 hours' THEN h.failing_since END"
-)
+# A start in the future is from a clock that has since been set back.
+_ONGOING_SINCE: LiteralString = """CASE
+    WHEN h.last_failure_at > statement_timestamp() - interval '3 hours' AND h.failing_since <= clock_timestamp()
+    THEN h.failing_since
+END"""
 NO_RECENT_SUCCESS: LiteralString = (
     "h.last_success_at BETWEEN clock_timestamp() - interval '10 minutes' AND clock_timestamp() IS NOT TRUE"
 )

@@ -463,7 +463,7 @@ SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = 
     failing_since = CASE WHEN %(is_briefly_throttled)s
                               AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                               OR NOT %(is_counted)s AND last_code IS NULL
-                         THEN failing_since ELSE coalesce(failing_since, now()) END,
+                         THEN failing_since ELSE least(failing_since, now()) END,
     retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s AND leased_until IS NOT NULL
 RETURNING failing_since IS NOT NULL

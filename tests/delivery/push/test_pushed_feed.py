@@ -122,6 +122,15 @@ async def test_signing_that_uses_up_the_lease_is_a_failure_and_shrinks_the_batch
     assert (positions(receiver), (await project.status()).failing_since_ms) == ([[1]], None)
 
 
+async def test_failing_does_not_begin_in_the_future_after_the_clock_was_set_back(project: Project):
+    async with receiving(response(500)) as receiver:
+        await project.create(receiver)
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET failing_since = now() + '2 days'")
+        await project.pusher.once()
+    assert 0 < ((await project.status()).failing_since_ms or 0) <= time.time() * 1000
+
+
 async def test_an_event_that_a_failover_loses_during_the_read_is_neither_skipped_nor_a_failure(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ):
