@@ -14,6 +14,7 @@ import pytest
 from plane import Opened, Plane, beat, send
 
 from postseal.device import Device, Event
+from postseal.device.identity import read_identity
 from postseal.device.storage import repair
 from postseal.device.storage.database import create
 from postseal.device.storage.repair import FRAME_HEADER, PAGE, WAL_HEADER
@@ -145,7 +146,7 @@ def test_a_flip_in_the_index_of_rejected_events_hides_none(plane: Plane, home: P
 
 
 def read_index(home: Path, name: str) -> tuple[int, bytes]:
-    """Return the offset and the content of a small index."""
+    """Return the offset and the content of a small index or table."""
     with closing(sqlite3.connect(home / "device.db")) as database:
         [[page]] = database.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", [name])
     return (page - 1) * PAGE, (home / "device.db").read_bytes()[(page - 1) * PAGE : page * PAGE]
@@ -208,6 +209,25 @@ def test_a_flip_in_the_index_of_acknowledged_events_deletes_no_pending_event(pla
         (device := opened(home)).outbox.drop_acknowledged()
     require_working(plane, device, 4)
     assert plane.numbers("sensor") == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("change", ["rotation", "enrolment"])
+def test_a_lost_write_of_the_identity_brings_back_no_old_key(plane: Plane, home: Path, opened: Opened, change: str):
+    """Regression: the old page had a valid checksum, so the device signed with the key that it had replaced."""
+    with Device(home) as device:
+        send(device, 1)
+        old = read_identity(device._store).keyid
+    stale = read_index(home, "device")
+    if change == "rotation":
+        with Device(home) as device:
+            device.rotate_key()
+    else:
+        plane.enrol(home, "sensor", adds_key=True)
+    plane.revoke_key(old)
+    write_at(home, *stale)
+    require_working(plane, device := opened(home), 2)
+    assert read_identity(device._store).earlier_keyids == [old]
+    assert plane.numbers("sensor") == [1, 2]
 
 
 @pytest.mark.soak

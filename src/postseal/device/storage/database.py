@@ -184,6 +184,9 @@ def contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool
     [generation] = database.execute("SELECT total(generation) FROM device").fetchone()
     if generation != (saved := sum(row.get("generation", 0) for row in snapshot["device"])):
         return generation < saved
+    has_replaced_key = "SELECT 1 FROM device WHERE keyid <> :keyid AND instr(:keyid_before, keyid)"
+    if any(database.execute(has_replaced_key, row).fetchone() for row in snapshot["device"]):
+        return True
     next_sequences = dict(database.execute("SELECT project, CAST(ifnull(next, 0) AS integer) FROM streams").fetchall())
     return any(
         row["next"] > next_sequences.get(row["project"], 0) or not repair.is_next_plausible(database, row)
