@@ -18,7 +18,7 @@ from postseal.device.identity import read_identity
 from postseal.device.storage import repair
 from postseal.device.storage.database import create
 from postseal.device.storage.repair import FRAME_HEADER, PAGE, WAL_HEADER
-from postseal.errors import KeyUnusable, Reason, Refused, Repaired
+from postseal.errors import EventConflict, KeyUnusable, Reason, Refused, Repaired
 
 FRAME = FRAME_HEADER + PAGE
 Rows = dict[str | bytes, dict[str, Any]]  # Events by idempotency key, and the records of commands by fingerprint.
@@ -228,6 +228,18 @@ def test_a_lost_write_of_the_identity_brings_back_no_old_key(plane: Plane, home:
     require_working(plane, device := opened(home), 2)
     assert read_identity(device._store).earlier_keyids == [old]
     assert plane.numbers("sensor") == [1, 2]
+
+
+@pytest.mark.parametrize("damaged", [b":900}", b":1.0}"])
+def test_a_flip_in_an_acknowledged_event_makes_its_repeat_no_conflict(home: Path, opened: Opened, damaged: bytes):
+    with Device(home) as device:
+        first = device.send("heartbeat", beat(100), idempotency_key="key")
+        device.sync()
+    write_at(home, (home / "device.db").read_bytes().index(b":100}"), damaged)
+    repeat = (device := opened(home)).send("heartbeat", beat(100), idempotency_key="key")
+    assert (repeat.again, repeat.sequence, repeat.event_id) == (True, first.sequence, first.event_id)
+    with pytest.raises(EventConflict):
+        device.send("heartbeat", beat(200), idempotency_key="key")
 
 
 @pytest.mark.soak

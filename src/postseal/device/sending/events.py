@@ -230,13 +230,15 @@ class EventWriter:
         sequence, state, reason, raw = row
         try:
             stored = decode_payload(raw)
-            data, event_id = stored["data"], stored["eventId"]
-            is_same_key = (stored["route"]["project"], stored["idempotencyKey"]) == (project, key)
+            data, event_id, route = stored["data"], stored["eventId"], stored["route"]
+            is_same_key = (route["project"], stored["idempotencyKey"]) == (project, key)
         except (ValueError, KeyError, TypeError):
             raise Damaged from None
         if not is_same_key:  # The index points to another event.
             raise Damaged
-        if not is_canonical(canonical_json(data), {**event.data, "kind": event.kind}):
+        new_data = {**event.data, "kind": event.kind}
+        # The id is a hash of the original data, so it identifies a repeat even if the stored data is damaged.
+        if event_id != _event_id(key, route, new_data) and not is_canonical(canonical_json(data), new_data):
             raise EventConflict("this idempotency key was used for another event: nothing was stored")
         if state == "rejected" and reason != Reason.KIND_UNKNOWN:
             raise EventConflict(f"this event was rejected before ({reason}): retry or drop it in the outbox")
