@@ -14,11 +14,13 @@ import pytest
 from plane import Opened, Plane, beat, send
 
 from postseal.device import Device, Event
+from postseal.device.enrolment import enrol
 from postseal.device.identity import read_identity
 from postseal.device.storage import repair
 from postseal.device.storage.database import create
+from postseal.device.storage.home import Home
 from postseal.device.storage.repair import FRAME_HEADER, PAGE, WAL_HEADER
-from postseal.errors import EventConflict, KeyUnusable, Reason, Refused, Repaired
+from postseal.errors import DeviceError, EventConflict, KeyUnusable, Reason, Refused, Repaired
 
 FRAME = FRAME_HEADER + PAGE
 Rows = dict[str | bytes, dict[str, Any]]  # Events by idempotency key, and the records of commands by fingerprint.
@@ -240,6 +242,26 @@ def test_a_flip_in_an_acknowledged_event_makes_its_repeat_no_conflict(home: Path
     assert (repeat.again, repeat.sequence, repeat.event_id) == (True, first.sequence, first.event_id)
     with pytest.raises(EventConflict):
         device.send("heartbeat", beat(200), idempotency_key="key")
+
+
+def test_an_event_with_a_flipped_filler_flag_blocks_no_project(plane: Plane, device: Device):
+    """Regression: the refusal of a filler means that the service accepts no event."""
+    device.send("acme.unknown", {})
+    device._store.write("UPDATE events SET is_filler = 1")
+    require_working(plane, device, 1)
+    assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
+
+
+def test_an_enrolment_deletes_no_event_with_a_flipped_filler_flag(plane: Plane, home: Path, opened: Opened):
+    with Device(home) as device:
+        send(device, 1)
+        device._store.write("UPDATE events SET is_filler = 1")
+    other = plane.with_tenant()
+    with pytest.raises(DeviceError, match="may not go to another tenant"):
+        enrol(Home(home), url=other.url, tenant=other.tenant, device="new", code=other.invite("new"), skip_sync=True)
+    enrol(Home(home), url=plane.url, tenant=plane.tenant, device="new", code=plane.invite("new"), skip_sync=True)
+    opened(home).sync()
+    assert plane.numbers("new") == [1]
 
 
 @pytest.mark.soak

@@ -34,7 +34,7 @@ from postseal.device.network.responses import ForeignResponse, Response, advise_
 from postseal.device.receiving.results import Results, write_waiting
 from postseal.device.receiving.settlements import SETTLE_PATH, confirm_settlements
 from postseal.device.receiving.trust import fetch_keyset
-from postseal.device.sending.events import EventWriter, readdress
+from postseal.device.sending.events import IS_FILLER, EventWriter, readdress
 from postseal.device.sending.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.sending.sender import explain_blocked, read_stream, settle_duplicates
 from postseal.device.sending.sync import Syncer
@@ -428,7 +428,8 @@ def _naming_needed_room(home: Home, store: Store) -> Generator[None]:
 
 
 def _require_empty_outbox(database: sqlite3.Connection) -> None:
-    [count] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged' AND NOT is_filler").fetchone()
+    select = f"SELECT count(*) FROM events WHERE state <> 'acknowledged' AND NOT {IS_FILLER}"  # noqa: S608 - a constant
+    [count] = database.execute(select).fetchone()
     if count:
         tenant, url = database.execute("SELECT tenant, url FROM device").fetchone()
         problem = f"{count} events of tenant {tenant} wait here for {url}, and may not go to another tenant"

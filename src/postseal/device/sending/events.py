@@ -53,6 +53,8 @@ MAX_PATH_CHARACTERS: Final = 100  # In the description of an invalid member.
 FIELD_NAME: Final = re.compile("[A-Za-z_][A-Za-z0-9_]{0,23}")  # An error may quote such a key. Most tokens are longer.
 MAX_LEVELS: Final = 64  # The service cannot parse much deeper data, which would look like damage in transit.
 PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory.
+# The flag may be damaged, so the payload must also have the values of `make_heartbeat`.
+IS_FILLER: Final = """(is_filler AND instr(payload, CAST('"heartbeat","queueDepth":0,"uptimeMs":0}' AS blob)))"""
 
 decode_payload: Final = msgspec.json.Decoder(dict[str, Any]).decode
 
@@ -299,9 +301,9 @@ class EventWriter:
 
     def settle(self, event: PendingEvent, refused: Refused | None, now_ms: int) -> RefusalAction | None:
         """Apply the service's verdict, and return the action taken. None means acknowledged."""
-        select = """
-            SELECT e.payload, e.is_filler, e.sequence < s.overtaken_below FROM events e JOIN streams s USING (project)
-            WHERE e.id = ? AND (e.state, e.sequence, e.keyid) = ('pending', ?, ?)"""
+        select = f"""
+            SELECT e.payload, {IS_FILLER}, e.sequence < s.overtaken_below FROM events e JOIN streams s USING (project)
+            WHERE e.id = ? AND (e.state, e.sequence, e.keyid) = ('pending', ?, ?)"""  # noqa: S608 - a constant
         if (row := self.row(select, event.number, event.sequence, event.keyid)) is None:
             return RefusalAction.WAIT  # Another process has changed the event.
         finish = "UPDATE events SET state = ?, reason = ?, detail = ?, ended_ms = ? WHERE id = ?"
@@ -384,8 +386,8 @@ def readdress(writer: EventWriter) -> None:
     database = writer.database
     # Each statement changes one row, because SQLite keeps a statement's journal in memory.
     numbers = array("q", (number for [number] in database.execute("SELECT id FROM events")))
-    delete = "DELETE FROM events WHERE id = ? AND (state = 'acknowledged' OR (state = 'pending' AND is_filler))"
-    database.executemany(delete, zip(numbers))
+    is_history = f"state = 'acknowledged' OR (state = 'pending' AND {IS_FILLER})"
+    database.executemany(f"DELETE FROM events WHERE id = ? AND ({is_history})", zip(numbers))  # noqa: S608 - constants
     # A negative sequence marks an event that has not moved yet, so the events can be read in chunks.
     database.executemany("UPDATE events SET sequence = -sequence WHERE id = ? AND state = 'pending'", zip(numbers))
     select = """

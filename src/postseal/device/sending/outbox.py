@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, TypeVar, get_args
 import msgspec
 
 from postseal.device.identity import KeyStore
-from postseal.device.sending.events import Event, EventWriter, KeyNeeded, PendingEvent, Sent, read_member
+from postseal.device.sending.events import IS_FILLER, Event, EventWriter, KeyNeeded, PendingEvent, Sent, read_member
 from postseal.device.storage.database import Damaged
 from postseal.device.storage.repair import PAGE
 from postseal.device.storage.space import COPY_RATIO, RESERVE_BYTES
@@ -619,12 +619,13 @@ class Outbox:
 
         The result is empty for a filler, because nothing can replace it.
         """
-        select = """
+        select = f"""
             SELECT id FROM events WHERE id IN (
                 SELECT id FROM events WHERE project = ?1 AND state = 'acknowledged' AND sequence > ?2
                     AND reason IS NOT 'replaced'  -- The service may have another event with this sequence.
                 UNION ALL SELECT id FROM events WHERE id = ?3 AND sequence > ?2
-            ) AND NOT (SELECT is_filler FROM events WHERE id = ?4) ORDER BY length(payload) LIMIT 1"""
+            ) AND NOT (SELECT {IS_FILLER} FROM events WHERE id = ?4) ORDER BY length(payload) LIMIT 1
+        """  # noqa: S608 - a constant
         rows = self._store.query(select, event.project, event.sequence, number, event.number)
         return self.load([row[0] for row in rows], or_state="acknowledged")
 
