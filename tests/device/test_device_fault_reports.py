@@ -268,6 +268,20 @@ def test_a_report_counts_the_events_that_repairs_have_lost(plane: Plane, home: P
     assert shown(plane).lost_events is None
 
 
+@pytest.mark.parametrize("name", ["damaged-1", "damaged", "damaged-stream-apollo"])
+@pytest.mark.parametrize("content", [bytes(20), b'{"saved":0,"lost":1,"project":"\xe1pollo"}'], ids=["zeros", "flip"])
+def test_a_damaged_record_of_a_loss_counts_as_an_unknown_loss(
+    plane: Plane, home: Path, opened: Opened, name: str, content: bytes
+):
+    """Regression: the notice and the alert ended. A repair that died before its last rename leaves `damaged`."""
+    (home / name).mkdir()
+    (home / name / "report.json").write_bytes(content)
+    opened(home).sync()
+    [condition], [folder] = Device.inspect(home).conditions, home.glob("damaged*")
+    assert (condition.code, shown(plane).lost_events) == ("events_lost", "unknown")
+    assert f"Delete {folder} " in condition.advice
+
+
 def test_gaps_that_were_never_acknowledged_raise_no_alert(plane: Plane, home: Path, opened: Opened):
     """`outbox drop` leaves such gaps on purpose, and a repair counts its own."""
     device = opened(home)

@@ -72,7 +72,7 @@ SignatureCheck = Callable[[bytes, str, bytes], bool]  # See `KeyStore.is_signatu
 
 
 class _Report(msgspec.Struct, frozen=True):
-    saved: int
+    saved: int | None  # None if the report's own file is damaged.
     lost: int | None  # An upper bound for the missing pending and rejected events. None means unknown.
     project: str = ""  # Set if the report is from `record_gaps`, and not from a repair.
     gaps: list[tuple[int, int]] = []  # The lost sequences, as inclusive ranges.
@@ -141,13 +141,15 @@ def _read_reports(file: Path) -> dict[Path, _Report]:
     reports = dict[Path, _Report]()
     with suppress(OSError):
         for folder in sorted(file.parent.glob("damaged-*"), key=lambda folder: (len(folder.name), folder.name)):
-            with suppress(OSError, msgspec.DecodeError):
+            with suppress(OSError):
                 reports[folder] = _read_report(folder)
     return reports
 
 
 def _read_report(folder: Path) -> _Report:
-    return msgspec.json.decode((folder / "report.json").read_bytes(), type=_Report)
+    with suppress(ValueError):
+        return msgspec.json.decode(read_file(folder / "report.json")[0], type=_Report)
+    return _Report(saved=None, lost=None)
 
 
 def past_repairs(file: Path) -> Iterator[Condition]:
@@ -183,12 +185,14 @@ def record_gaps(file: Path, project: str, producer: str, gaps: Iterable[tuple[in
 
 
 def _describe(folder: Path, report: _Report) -> Condition:
-    if report.project:
+    if report.project or report.saved is None:
+        text = f"events may be lost. Their number is unknown, because {folder / 'report.json'} is damaged"
+        text = EVENTS_LOST.format(report.project, report.lost) if report.project else text
         advice = (
             "If the application still has the events, send them again with the same idempotency keys."
             f" Delete {folder} to end this message and the service's alert `events_lost`."
         )
-        return Condition("outbox", "events_lost", EVENTS_LOST.format(report.project, report.lost), advice)
+        return Condition("outbox", "events_lost", text, advice)
     lost = "an unknown number" if report.lost is None else f"up to {report.lost}"
     result = f"{report.saved} waiting events were saved, {lost} may be lost"
     text = f"the device's database was damaged and is repaired: {result}. A command can run again if its record is lost"
