@@ -282,6 +282,14 @@ def test_a_damaged_record_of_a_loss_counts_as_an_unknown_loss(
     assert f"Delete {folder} " in condition.advice
 
 
+def test_a_further_gap_leaves_an_unknown_loss_unknown(tmp_path: Path):
+    (tmp_path / "damaged-stream-apollo").mkdir()
+    (tmp_path / "damaged-stream-apollo/report.json").write_bytes(bytes(20))
+    repair.record_gaps(file := tmp_path / "device.db", "apollo", "sensor", [(600, 600)])
+    assert repair.list_losses(file) == [None]
+    assert "None" not in next(repair.past_repairs(file)).text
+
+
 def test_gaps_that_were_never_acknowledged_raise_no_alert(plane: Plane, home: Path, opened: Opened):
     """`outbox drop` leaves such gaps on purpose, and a repair counts its own."""
     device = opened(home)

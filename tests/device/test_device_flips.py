@@ -244,6 +244,15 @@ def test_a_flip_in_an_acknowledged_event_makes_its_repeat_no_conflict(home: Path
         device.send("heartbeat", beat(200), idempotency_key="key")
 
 
+def test_a_repeat_of_a_damaged_pending_event_does_not_succeed(home: Path, opened: Opened):
+    """The stored event will be rejected, so the application must keep its copy."""
+    with Device(home) as device:
+        device.send("heartbeat", beat(100), idempotency_key="key")
+    write_at(home, (home / "device.db").read_bytes().index(b":100}"), b":900}")
+    with pytest.raises(EventConflict):
+        opened(home).send("heartbeat", beat(100), idempotency_key="key")
+
+
 def test_an_event_with_a_flipped_filler_flag_blocks_no_project(plane: Plane, device: Device):
     """Regression: the refusal of a filler means that the service accepts no event."""
     device.send("acme.unknown", {})

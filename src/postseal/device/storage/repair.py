@@ -178,7 +178,7 @@ def record_gaps(file: Path, project: str, producer: str, gaps: Iterable[tuple[in
             merged.append((max(first, end + 1), last))
             end = last
     before, after = (sum(last - first + 1 for first, last in ranges) for ranges in (known, merged))
-    lost = (earlier.lost or 0) + after - before
+    lost = None if earlier.lost is None else earlier.lost + after - before
     with suppress(OSError):  # A fault of the disk must not stop the upload.
         make_private_folder(folder)
         replace_private(folder / "report.json", msgspec.json.encode(_Report(0, lost, project, merged, producer)))
@@ -186,8 +186,8 @@ def record_gaps(file: Path, project: str, producer: str, gaps: Iterable[tuple[in
 
 def _describe(folder: Path, report: _Report) -> Condition:
     if report.project or report.saved is None:
-        text = f"events may be lost. Their number is unknown, because {folder / 'report.json'} is damaged"
-        text = EVENTS_LOST.format(report.project, report.lost) if report.project else text
+        unknown = f"events may be lost. Their number is unknown, because {folder / 'report.json'} was damaged"
+        text = unknown if report.lost is None else EVENTS_LOST.format(report.project, report.lost)
         advice = (
             "If the application still has the events, send them again with the same idempotency keys."
             f" Delete {folder} to end this message and the service's alert `events_lost`."
