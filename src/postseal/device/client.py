@@ -320,19 +320,20 @@ class Device:
             has_ended.set()
 
         failure, pause_s, backoff, claimed = None, UPLOAD_POLL_S, Backoff(), report.claimed
-        thread = _start_upload(upload) if projects else None
+        thread, is_late = _start_upload(upload) if projects else None, threading.Event()
         try:
             try:
                 first_claim()
             except (Unreachable, OutboxFull, HomeUnusable) as error:
                 failure = error
             while thread and not has_ended.wait(pause_s):
-                if report.claimed > claimed and self._workers.upkeep.is_running and self._find_unsent():
-                    self._upload_briefly(threading.Event())  # The thread's sync has ended, but its upkeep may hang.
-                started_s, pause_s, claimed = time.monotonic(), UPLOAD_POLL_S, report.claimed
+                pause_s = UPLOAD_POLL_S
                 is_throttled = system.uptime_s() - self._workers.session.throttled_s < LONGEST_PAUSE_S
                 if self._home.is_locked("receiving") or is_throttled:
                     continue  # Another receiver serves the commands, or the upload needs all that a rate limit allows.
+                if report.claimed > claimed and self._workers.upkeep.is_running and self._find_unsent():
+                    self._upload_briefly(is_late)  # The thread's sync has ended, but its upkeep may hang.
+                started_s, claimed = time.monotonic(), report.claimed
                 try:
                     self._receive(handler, wait_s=0, stop=has_ended, report=report, finishes_claim=True)
                 except DeviceError as error:
