@@ -152,9 +152,11 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     assert "disk space" in advice
     assert REPORT_PATH in advice
     # Only a failure without a response can have its cause in the service, such as a proxy that is down.
-    assert [each.subject for each in first.items + rest.items if "attempt_failed" in each.detail] == [
-        "subscription/billing"
-    ]
+    assert [
+        each.subject
+        for each in first.items + rest.items
+        if "log of the worker" in each.detail and "fails with" in each.detail
+    ] == ["subscription/billing"]
     assert rest.items[-1].detail.partition(":")[0] == "has events that are not delivered to its webhook"
     assert [each.detail for each in first.items + rest.items if not re.search(": .*`", each.detail)] == []
 

@@ -133,7 +133,7 @@ WHERE d.tenant = %(tenant)s AND d.mode = 'push'
 """
 # Without a status, the cause can be the worker's own proxy, resolver or settings.
 _MAY_BE_OURS: LiteralString = """CASE WHEN NOT starts_with(last_code, 'status_')
-    THEN ' (the cause may be in the service: see `attempt_failed` in the log of its worker)' END"""
+    THEN ' (if the receiver is healthy, look for warnings in the log of the worker)' END"""
 DESTINATION_FAILS: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
        concat('fails with ', h.last_code, {_MAY_BE_OURS},
