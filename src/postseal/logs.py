@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Callable, Generator, Hashable
 from contextlib import contextmanager, suppress
 from functools import cache, partial
+from typing import Literal
 
 import structlog
 from structlog.typing import EventDict
@@ -176,9 +177,16 @@ def logging_errors(event: str, **context: object) -> Generator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - background work must outlive any error
-        fields = context | cause_of(error)
-        if _repeated_errors.admit(event=event, **fields):
-            _log.warning(event, **fields)
+        log_error(event, error, "warning", **context)
+
+
+def log_error(
+    event: str, error: BaseException, level: Literal["warning", "error"] = "warning", **context: object
+) -> None:
+    """Log an error as `event`, at most once in LOG_EVERY_S for each cause and context."""
+    fields = context | cause_of(error)
+    if _repeated_errors.admit(event=event, **fields):
+        getattr(_log, level)(event, **fields)
 
 
 def cause_of(error: BaseException) -> dict[str, object]:

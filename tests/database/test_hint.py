@@ -1,13 +1,17 @@
 """Notifications between processes, which are sent only while there is a listener."""
 
 import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import psycopg
 import pytest
+from structlog.testing import capture_logs
 
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.database.session import NotConnected
 from postseal.feed.polls import MAX_HINT_BYTES, channel_of, listen, send_hint
+from postseal.logs import Throttle
 
 pytestmark = pytest.mark.anyio
 
@@ -41,6 +45,17 @@ async def test_hints_are_sent_only_while_there_is_a_listener(access: Access) -> 
 async def test_listening_is_disabled_behind_a_transaction_pooler(access: Access) -> None:
     async with Database(access.of(Part.INGEST), prepare=False, size=1) as database:
         await asyncio.wait_for(listen(database, pytest.fail), DEADLINE_S)
+
+
+async def test_a_listener_logs_an_outage_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postseal.feed.polls.RECONNECT_S", 0)
+    monkeypatch.setattr("postseal.logs._repeated_errors", Throttle(every_s=3_600))
+    database = Mock(
+        connect_unpooled=AsyncMock(side_effect=[*map(NotConnected, ["refused"] * 5), asyncio.CancelledError])
+    )
+    with capture_logs() as logs, pytest.raises(asyncio.CancelledError):
+        await listen(database, pytest.fail)
+    assert [line["event"] for line in logs] == ["listen_failed"]
 
 
 async def test_an_applications_login_cannot_hear_hints(access: Access, application_login: str) -> None:

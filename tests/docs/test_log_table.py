@@ -26,7 +26,9 @@ def events_of(path: Path) -> Iterator[str]:
     calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call) and node.args]
     by_name = {node.name for node in ast.walk(tree) if isinstance(node, ast.FunctionDef) and _takes_event(node)}
     for call in calls:
-        if _logs(call.func) or (isinstance(call.func, ast.Name) and call.func.id in {*by_name, "logging_errors"}):
+        if _logs(call.func) or (
+            isinstance(call.func, ast.Name) and call.func.id in {*by_name, "logging_errors", "log_error"}
+        ):
             yield from _texts(call.args[0])
         elif ast.unparse(call.func) == "_log.log":  # The level comes first.
             yield from _texts(call.args[1])

@@ -32,7 +32,7 @@ from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_S, Concurrency, Due, TenantScheduler
 from postseal.errors import TenantFenced, Unavailable
 from postseal.limits import Rate, RateLimiter, metered, paused
-from postseal.logs import Throttle, cause_of, logging_errors
+from postseal.logs import cause_of, log_error, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.rules.flow import Flow
@@ -180,7 +180,6 @@ class Worker:
         )
         self._limiter = RateLimiter(config.rate, clock)
         self._limited_until_s: dict[str, float] = {}
-        self._log_throttle = Throttle()
         self._outage = OutageDetector()
         self._stalls = 0
         self._stall_deadline_s = inf  # If `_watch_stalls` has not run again by then, the process was frozen.
@@ -287,7 +286,7 @@ class Worker:
                 if dues := await self._scheduler.next_batch(self._has_room, self._concurrency.quick):
                     return dues
             except Exception as error:  # noqa: BLE001 - the worker must survive any database failure
-                _log.warning("queue_scan_failed", **cause_of(error))
+                log_error("queue_scan_failed", error)
                 await asyncio.sleep(DATABASE_RETRY_S)
             # After a wake-up the scheduler may have skipped its scan because the last one was too recent.
             pause_s = MIN_SCAN_GAP_S if was_woken else self._config.poll_s * (1 - self._chance() / 2)
@@ -320,8 +319,7 @@ class Worker:
                 _log.warning("batch_timed_out", tenant=dues[0].tenant, seconds=self._config.batch_timeout_s)
             except Exception as error:  # noqa: BLE001 - a failed batch must not stop the others
                 self.failed_batches += 1
-                if self._log_throttle.admit(**cause_of(error)):
-                    _log.warning("batch_failed", **cause_of(error))
+                log_error("batch_failed", error)
 
     async def _run_batch(self, dues: Sequence[Due], on_sent: Callable[[], None] = lambda: None) -> BatchReport:
         """Claim, sign, send, settle."""
@@ -531,7 +529,7 @@ class Worker:
                 tracing.describe({"http.response.status_code": result.status}, error=result.code)
             return self._outage.classify(result, lease.tenant, request.url)
         except Exception as error:  # noqa: BLE001 - a faulty sender must not affect the rest of the batch
-            _log.error("sender_failed", **cause_of(error))
+            log_error("sender_failed", error, "error")
             return AttemptResult(Code.SENDER_FAILED)
 
     async def _settle(self, batch: _Batch) -> None:

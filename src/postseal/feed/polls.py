@@ -10,15 +10,13 @@ from functools import partial
 from typing import LiteralString
 
 import psycopg
-import structlog
 from psycopg import sql
-from structlog.typing import FilteringBoundLogger
 
 from postseal.database.pool import Database
 from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, abort, within_deadline
 from postseal.errors import Unavailable
 from postseal.ingest.store import Group
-from postseal.logs import cause_of, logging_errors
+from postseal.logs import log_error, logging_errors
 from postseal.registry.authentication import VerifiedIdentity, caller_key
 from postseal.registry.feed import FeedKey, read_heads
 from postseal.rules.stream import StreamKey
@@ -31,8 +29,6 @@ NO_LISTENER_PAUSE_S = 1.0
 RECONNECT_S = 1.0
 LISTENER = "postseal hints"  # the application name of listening sessions
 MAX_HINT_BYTES = 7999  # PostgreSQL's limit for a NOTIFY payload
-
-_log: FilteringBoundLogger = structlog.get_logger("postseal.notify")
 
 
 def _topic(source: StreamKey | FeedKey) -> str:
@@ -206,7 +202,7 @@ async def listen(database: Database, on_hint: Callable[[str], None]) -> None:
             finally:
                 await abort(connection)
         except (psycopg.Error, OSError, Unavailable) as error:
-            _log.info("listen_failed", **cause_of(error))
+            log_error("listen_failed", error)
         await asyncio.sleep(RECONNECT_S)
 
 

@@ -16,7 +16,6 @@ from typing import Final, Literal, LiteralString, NamedTuple, TypeVar
 from uuid import UUID, uuid4, uuid5
 
 import msgspec
-import structlog
 from msgspec import Struct, structs
 
 from postseal import tracing
@@ -32,7 +31,7 @@ from postseal.delivery.worker import SETTLE_EVERY_S
 from postseal.errors import TenantFenced, Unavailable
 from postseal.feed.events import CLOUDEVENTS, PAGE_BYTES, FeedItem, FeedReader, Selection, encode_cloudevents
 from postseal.limits import metered, pause_in_background
-from postseal.logs import cause_of, logging_errors
+from postseal.logs import log_error, logging_errors
 from postseal.registry.feed import FeedKey
 from postseal.rules.delivery import MAX_RETRY_AFTER_S, UNREACHABLE, AttemptResult, Backoff, Code
 from postseal.settings import Settings
@@ -62,8 +61,6 @@ NOT_SENT: Final = UNREACHABLE | {Code.TLS_FAILED, Code.SECRET_UNUSABLE}
 """The receiver has not seen the batch after these failures, so its size is not their cause."""
 
 T = TypeVar("T")
-
-_log = structlog.get_logger("postseal.pusher")
 
 
 class DueWebhook(NamedTuple):
@@ -179,7 +176,7 @@ class Pusher:
                 if len(self._running) > MAX_BATCHES // 2:  # Let `choose` check the memory for the next batch.
                     break
         except Exception as error:  # noqa: BLE001 - a lease expires, and the batch is sent again
-            _log.warning("webhook_not_pushed", tenant=webhook.tenant, **cause_of(error))
+            log_error("webhook_not_pushed", error, tenant=webhook.tenant)
             await wait_until_set(stop, self._settings.poll_s)
 
     async def once(self) -> int:
@@ -234,7 +231,7 @@ class Pusher:
                     await self._database.transact(release_lease, tenant=tenant)
             raise
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
-            _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
+            log_error("webhook_not_pushed", error, tenant=tenant)
             reached, result = lease.position, AttemptResult(Code.SENDER_FAILED)
             is_counted = not isinstance(error, Unavailable)
         if positions:

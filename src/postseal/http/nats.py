@@ -32,7 +32,7 @@ from postseal.http.ingest import LINES
 from postseal.http.request import Request
 from postseal.http.responses import Response
 from postseal.ingest.receive import MAX_BATCH_BYTES
-from postseal.logs import cause_of
+from postseal.logs import log_error
 from postseal.registry.authentication import Authenticator
 from postseal.tasks import wait_until_set, watching
 from postseal.wire.envelope import BATCH_PATH
@@ -215,7 +215,7 @@ class NatsConsumer:
     def _on_handled(self, handler: asyncio.Task[None]) -> None:
         self._handlers.discard(handler)
         if not handler.cancelled() and isinstance(error := handler.exception(), Exception):
-            _log.warning("nats_message_failed", **cause_of(error))
+            log_error("nats_message_failed", error)
 
 
 async def ensure_consumer(client: "Client") -> None:

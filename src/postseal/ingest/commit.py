@@ -39,7 +39,7 @@ from postseal.database.transaction import (
 from postseal.errors import Outcome, Reason, Receipt, Refusal, TenantFenced, Unavailable, Verdict, unavailable
 from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, KeyUses, StalledFeeds, commit_group, open_group
 from postseal.limits import Cache
-from postseal.logs import Throttle, cause_of
+from postseal.logs import Throttle, cause_of, log_error
 from postseal.metrics import CommitResult, Metrics
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import StreamKey, decide
@@ -372,7 +372,7 @@ class CommitConnection:
         try:
             self._on_commit(group)
         except Exception as error:  # noqa: BLE001 - a committed group must be acknowledged
-            _log.error("notify_failed", **cause_of(error))
+            log_error("notify_failed", error, "error")
         return verdicts
 
     async def _roll_back(self, connection: Connection) -> None:

@@ -35,7 +35,7 @@ from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unav
 from postseal.ingest.commit import Committer
 from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry, find_addressee
 from postseal.limits import Cache, Lookups, Rate, RateLimiter, share_of
-from postseal.logs import cause_of
+from postseal.logs import log_error
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
 from postseal.registry.kinds import TenantKinds
@@ -443,7 +443,7 @@ class RefusalAudit:
         try:
             await self._admin.transact(record, tenant=UNKNOWN_TENANT)
         except Exception as error:  # noqa: BLE001 - background work must outlive any error
-            _log.warning("task_failed", task="audit", **cause_of(error))
+            log_error("task_failed", error, task="audit")
             self._on_failure(subject, occurrences)
 
     def _on_failure(self, subject: _Subject, occurrences: int, *, is_fenced: bool = False) -> None:

@@ -415,7 +415,7 @@ async def test_local_failure_is_logged_without_its_message(
     error: Exception, ours: bool, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("postseal.delivery.push.connections._connect_socket", Mock(side_effect=error))
-    monkeypatch.setattr(http, "_log", log := Mock())
+    monkeypatch.setattr("postseal.logs._log", log := Mock())
     assert await push("http://127.0.0.1:9/?hush") == AttemptResult(Code.SENDER_FAILED, ours=ours)
     assert log.error.call_args.args == ("push_failed",)
     assert "hush" not in str(log.mock_calls)

@@ -35,6 +35,7 @@ from postseal.delivery.push.http import HttpSender, PushRequest
 from postseal.delivery.push.secrets import DeploymentKey
 from postseal.delivery.worker import Counts
 from postseal.limits import Rate
+from postseal.logs import Throttle
 from postseal.rules.delivery import AttemptResult, Backoff, Code
 from postseal.service.worker import worker_config
 from postseal.settings import Settings
@@ -462,8 +463,9 @@ def fail_for_days(access: Access) -> None:
 
 @pytest.mark.parametrize("raises", [True, False])
 async def test_a_faulty_sender_is_logged_without_its_message_and_retried(
-    access: Access, database: Database, raises: bool
+    access: Access, database: Database, raises: bool, monkeypatch: pytest.MonkeyPatch
 ):
+    monkeypatch.setattr("postseal.logs._repeated_errors", Throttle(86_400))
     make_destination(access, queued=2)
 
     async def fail(_request: PushRequest) -> Any:
@@ -473,7 +475,7 @@ async def test_a_faulty_sender_is_logged_without_its_message_and_retried(
     with capture_logs() as logs:
         assert await run_batch(batch_worker(database, FakeSender(fail))) == Counts(claimed=2, retried=2)
     assert row_of(access, 1)["code"] == Code.SENDER_FAILED
-    assert [entry["event"] for entry in logs] == ["sender_failed"] * 2 + ["destinations_failing"]
+    assert [entry["event"] for entry in logs] == ["sender_failed", "destinations_failing"]
     assert "canary" not in str(logs)
 
 

@@ -188,7 +188,7 @@ async def test_failing_claims_make_the_process_unready(access: Access, tmp_path:
     monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 60.0)
     make_destination(access, queued=1)
     sql(access, "ALTER TABLE attempts RENAME code TO lost")
-    monkeypatch.setattr("postseal.delivery.worker.Throttle", lambda: Throttle(86_400))
+    monkeypatch.setattr("postseal.logs._repeated_errors", Throttle(86_400))
     with capture_logs() as logs:
         async with serving(access, tmp_path, at_once()) as (service, worker):
             await until_async(lambda: worker.failed_batches >= 2 * FAILURES_IN_A_ROW)

@@ -43,7 +43,7 @@ from postseal.delivery.push.connections import (
 from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
 from postseal.errors import NO_ROUTE
 from postseal.limits import paused
-from postseal.logs import Throttle, cause_of
+from postseal.logs import Throttle, log_error
 from postseal.process import OUT_OF_RESOURCES
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings, read_networks
@@ -418,7 +418,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case OSError() if error.errno not in OUT_OF_RESOURCES:
             return AttemptResult(failed)
         case _:  # Out of resources, or a bug. The message may quote a secret, so it is not logged.
-            _log.error("push_failed", **cause_of(error))
+            log_error("push_failed", error, "error")
             return AttemptResult(Code.SENDER_FAILED, ours=isinstance(error, OSError) and not sent)
 
 
