@@ -157,7 +157,8 @@ class Failures:
     def describe(self) -> str | None:
         """Why the process is not ready; None if the failures are few or old."""
         if self.count >= FAILURES_IN_A_ROW and asyncio.get_running_loop().time() - self.last_s < FAILING_FOR_S:
-            return f"{FAILURES_IN_A_ROW} requests of one kind failed in a row: {self.error}. See the log."
+            advice = f"See the log. If the fault is over, this process is ready within {FAILING_FOR_S:g} s."
+            return f"{FAILURES_IN_A_ROW} requests of one kind failed in a row: {self.error}. {advice}"
         return None
 
 
