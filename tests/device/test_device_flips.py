@@ -20,7 +20,7 @@ from postseal.device.storage import repair
 from postseal.device.storage.database import create
 from postseal.device.storage.home import Home
 from postseal.device.storage.repair import FRAME_HEADER, PAGE, WAL_HEADER
-from postseal.errors import DeviceError, EventConflict, KeyUnusable, Reason, Refused, Repaired
+from postseal.errors import DeviceError, EventConflict, KeyUnusable, OutboxFull, Reason, Refused, Repaired
 
 FRAME = FRAME_HEADER + PAGE
 Rows = dict[str | bytes, dict[str, Any]]  # Events by idempotency key, and the records of commands by fingerprint.
@@ -211,6 +211,22 @@ def test_a_flip_in_the_index_of_acknowledged_events_deletes_no_pending_event(pla
         (device := opened(home)).outbox.drop_acknowledged()
     require_working(plane, device, 4)
     assert plane.numbers("sensor") == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("is_damaged", [True, False])
+def test_a_full_database_on_an_empty_disk_is_checked_for_damage(home: Path, opened: Opened, is_damaged: bool):
+    """Regression: a garbled page number is beyond SQLite's limit, so each send reported a full disk."""
+    stale = read_index(home, "events_by_key")
+    with Device(home) as device:
+        send(device, 1)
+    if is_damaged:
+        write_at(home, *stale)
+    device = opened(home)
+    device._store.query("PRAGMA max_page_count = 1")  # The limit becomes the current size.
+    with suppress(OutboxFull):
+        device.send_all([Event("heartbeat", beat(number)) for number in range(2, 1_000)])
+    assert (home / "damaged-1").exists() == is_damaged
+    assert device.outbox.streams()[0].pending == (999 if is_damaged else 1)
 
 
 @pytest.mark.parametrize("change", ["rotation", "enrolment"])

@@ -532,7 +532,7 @@ class Store:
                 if may_be_read_fault(error) and self.inode != self._damaged_inode and self._can_avoid_repair():
                     self._disconnect()  # The fault may have interrupted the checks of `_connect`.
                     raise Repaired(f"a read of {self._file} failed", "Try again.") from None
-                if isinstance(error, Damaged) or is_damage(error, self._connection):
+                if isinstance(error, Damaged) or is_damage(error, self._connection) or self._is_falsely_full(error):
                     raise Damaged(self.inode) from None
                 if result_code(error) == sqlite3.SQLITE_READONLY and self._is_writable():
                     if repair.has_unknown_write_version(self._file):
@@ -546,6 +546,13 @@ class Store:
             finally:
                 if connection is not None and connection is not self._connection:
                     connection.close()
+
+    def _is_falsely_full(self, error: Exception) -> bool:
+        """Whether damage explains SQLITE_FULL. SQLite also returns that code for a page number beyond its limit."""
+        if result_code(error) != sqlite3.SQLITE_FULL or self._connection is None:
+            return False
+        self.space.expire_probe()  # A quota may have been reached since the last probe.
+        return self.space.spare_bytes() > PROBE_BYTES and not is_intact(self._connection)
 
     def _can_avoid_repair(self) -> bool:
         """Return whether the disk has no room for a copy, and the database proves intact within READ_RETRY_S.
