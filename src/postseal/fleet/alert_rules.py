@@ -314,7 +314,7 @@ RULES: Final = (
         AlertKind.EVENTS_LOST,
         [
             _about_devices(
-                "may have lost events in a repair or a restore: see `postseal device show`. "
+                "may have lost events in a repair, a restore or a replacement: see `postseal device show`. "
                 "To resolve the alert, delete the `damaged-*` folders on the device",
                 LOST_EVENTS,
             )

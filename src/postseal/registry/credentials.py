@@ -370,9 +370,9 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
         for holder in await operator.transact(Operator.fetch, str, FIND_SHARED, request):
             raise AdminError(
                 Reason.CONFLICT,
-                f"nothing was revoked, because a credential of {holder!r} also has other projects. Follow "
-                "'A project ends' in docs/operations.md, or add --include-shared to revoke such credentials too. "
-                "Their holders then lose access to the other projects",
+                f"nothing was revoked, because a credential of {holder!r} also has other projects. "
+                "Revoke the other credentials by id, or with --device instead of --project. With --include-shared, "
+                "such credentials are revoked too, and their holders lose access to the other projects",
             )
     newest, revoked, last = dict[str | None, int](), set[str](), None
     while page := await operator.transact(Operator.fetch, _Candidate, SCAN, request, last=last, limit=ROWS_PER_STEP):

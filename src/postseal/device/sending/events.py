@@ -174,7 +174,8 @@ class EventWriter:
         counts: dict[str, int] = dict(self.database.execute(select).fetchall())
         project = next(iter(counts)) if event.project is None and len(counts) == 1 else event.project
         if project is None or project not in counts:
-            raise EventInvalid(f"specify one of this device's projects: {', '.join(counts) or 'it has none'}")
+            names = ", ".join(counts) or "it has none"
+            raise EventInvalid(f"pass one of this device's projects as `project` or --project: {names}")
         if (key := event.idempotency_key) is not None and not IDEMPOTENCY_KEY.fullmatch(key):
             raise EventInvalid(f"idempotency_key must have {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
         if not isinstance(cast("object", event.data), Mapping):
