@@ -472,6 +472,13 @@ def test_a_settlement_that_failed_is_sent_again(plane: Plane, device: Device):
     assert plane.states("sensor") == ["delivered"]
 
 
+def test_the_service_learns_that_a_device_ignores_its_key_set(plane: Plane, device: Device):
+    """A stolen signing key can sign a set with a huge version. The device then misses that key's revocation."""
+    device._store.write("UPDATE device SET keyset_version = 1 << 52")
+    device.receive(print)
+    assert plane.query("SELECT blocked FROM presence WHERE tenant = %s") == [("keyset_refused",)]
+
+
 @pytest.mark.parametrize(
     ("change", "cause"), [("keyset_version = 1 << 52", "older"), ("tenant = 'x'", "another tenant")]
 )

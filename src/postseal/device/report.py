@@ -147,7 +147,7 @@ class Reporter:
         """Describe the outboxes that need attention most, if not all fit."""
         outboxes, fault = list[OutboxReport](), self._find_fault()
         keys = self._home.conditions.get("signing keys")
-        if keys and keys.code == "signing_keys_replaced" and exists(self._home.polled):  # Many devices only send.
+        if keys and exists(self._home.polled):  # Many devices only send.
             fault = fault or keys.code
         idle_s = 0.0 if self._home.is_locked("syncing") else min(self._home.idle_s("syncing"), SYNC_PAUSE_S)
         for each in streams:
