@@ -128,6 +128,24 @@ def test_home_on_a_group_accessible_volume_is_made_private(home: Path, opened: O
 
 
 @pytest.mark.parametrize("action", ["open", "enrol"])
+def test_root_leaves_the_group_its_access_to_roots_home(
+    plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch, action: str
+):
+    """Regression: one `status` by root locked out an application that reached its home through `fsGroup`."""
+    real_stat = Path.stat
+
+    def stat_as_roots(path: Path, **options: bool) -> os.stat_result:
+        status = real_stat(path, **options)
+        return os.stat_result((*status[:4], 0, 2000, *status[6:])) if path == home else status
+
+    home.chmod(0o2775)
+    monkeypatch.setattr(Path, "stat", stat_as_roots)
+    monkeypatch.setattr("postseal.private_files._give_to_owner", lambda *_: None)
+    Device.inspect(home) if action == "open" else plane.enrol(home, "sensor", adds_key=True)
+    assert stat.S_IMODE(home.stat().st_mode) == 0o2770
+
+
+@pytest.mark.parametrize("action", ["open", "enrol"])
 def test_a_home_that_was_restored_without_its_modes_is_made_private(plane: Plane, home: Path, action: str):
     """Regression: all users could read the credential in the database."""
     home.chmod(0o755)

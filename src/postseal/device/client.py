@@ -465,5 +465,5 @@ def _require_handlers(handler: Handlers) -> None:
 def load_lazy_modules() -> None:
     """Import the modules that a device would otherwise import on first use. Raises OSError."""
     read_version()
-    for encoding in ("ascii", "idna", "utf-8-sig"):
+    for encoding in ("ascii", "idna", "punycode", "utf-8-sig"):
         codecs.lookup(encoding)

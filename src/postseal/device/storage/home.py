@@ -20,10 +20,11 @@ from postseal.device.storage.conditions import Condition, Conditions
 from postseal.device.storage.files import BLOCK, OWNER_ADVICE, file_error, read_stamp_age_s, stamp
 from postseal.device.storage.locks import FileLock, Owner, interruptible, list_activities
 from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
-from postseal.private_files import close_to_group, exists, make_private_folder, open_private
+from postseal.private_files import exists, make_private_folder, open_private
 
 TENANT_VARIABLE: Final = "POSTSEAL_DEVICE_TENANT"
 CODE_VARIABLE: Final = "POSTSEAL_DEVICE_CODE"
+FS_GROUP_MODE: Final = 0o2070  # Kubernetes adds these bits to each directory of a volume.
 HOME_VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
 LOCK_POLL_S: Final = 0.1
 LOCK_TIMEOUT_S: Final = 30.0
@@ -123,7 +124,7 @@ class Home:
             make_private_folder(self.root)
             if not self.is_new():
                 self.make_private()
-            if sys.platform != "win32" and self.root.stat().st_mode & 0o077:
+            if sys.platform != "win32" and self._find_unwanted_modes():
                 advice = f"Run `chmod 700` on it, or choose a separate folder such as {self.root / 'device'}."
                 if self.root.stat().st_uid != os.geteuid() and exists(self.database):
                     advice = OWNER_ADVICE  # Another folder would abandon the pending events.
@@ -138,7 +139,15 @@ class Home:
         with suppress(OSError):
             # A shared folder may have been named by mistake. It has no database, or is sticky like /tmp.
             if any(self.root.glob(f"{self.database.name}*")):
-                close_to_group(self.root, and_others=not self.root.stat().st_mode & stat.S_ISVTX)
+                mode = stat.S_IMODE(self.root.stat().st_mode)
+                if unwanted := self._find_unwanted_modes() & (0o070 if mode & stat.S_ISVTX else 0o077):
+                    self.root.chmod(mode & ~unwanted)
+
+    def _find_unwanted_modes(self) -> int:
+        """Return the permissions of other users. An application may reach root's home only through `fsGroup`."""
+        status = self.root.stat()
+        has_fs_group = status.st_uid == 0 != status.st_gid and status.st_mode & FS_GROUP_MODE == FS_GROUP_MODE
+        return status.st_mode & (0o007 if has_fs_group and not self.is_new() else 0o077)
 
     def show_activity(self, activity: str) -> None:
         """Reset `idle_s`. The file is not opened, because closing it would release its lock."""
