@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncGenerator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
@@ -28,7 +29,7 @@ from postseal.database import session, transaction
 from postseal.database.access import Access, Reaper, WriteGate, connect_at_startup
 from postseal.database.migrate import find_failover_risk
 from postseal.database.pool import Database, Part, connect
-from postseal.database.wal_positions import FILE_NAME, positions
+from postseal.database.wal_positions import FILE_NAME, Positions, positions
 from postseal.delivery import failover
 from postseal.errors import StartupError
 from postseal.logs import Throttle
@@ -471,6 +472,18 @@ async def test_a_service_warns_if_it_cannot_save_the_position(
             failover.watched_database(database, WriteGate(None), lease_s=60),
         ):
             await until_async(lambda: "wal_positions_not_saved" in [entry["event"] for entry in logged])
+
+
+def test_a_save_that_another_process_interrupts_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Each process deletes the other's unfinished file. The log then advised to make the directory writable."""
+    (own := Positions()).load(tmp_path)
+    own.advance(datetime.now(UTC), (1, 1))
+    with monkeypatch.context() as patched:
+        patched.setattr("postseal.private_files.sync_folder", lambda _: (tmp_path / f"{FILE_NAME}.new").unlink())
+        own.save()
+    own.save()
+    (later := Positions()).load(tmp_path)
+    assert later.copy() == own.copy()
 
 
 @pytest.mark.anyio

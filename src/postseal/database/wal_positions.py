@@ -56,7 +56,8 @@ class Positions:
         newer = {began_at: own for began_at, own in self.copy().items() if own > saved.get(began_at, (0, 0))}
         newest = dict(sorted((saved | newer).items())[-MAX_SAVED:])
         if newest != saved:
-            with suppress(FileExistsError):  # Another process is writing. The next call tries again.
+            self._file.parent.stat()  # A missing directory is an error.
+            with suppress(FileExistsError, FileNotFoundError):  # Another process is writing. The next call tries again.
                 replace_private(self._file, msgspec.json.encode(newest))
 
 
