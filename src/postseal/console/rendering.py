@@ -21,7 +21,7 @@ from postseal.console.visit import HIDDEN, NONE, Page, Visit
 from postseal.errors import Reason, Refusal
 from postseal.http.responses import NO_STORE, Header, Response, from_content, problem
 from postseal.registry.fields import from_milliseconds
-from postseal.rules.delivery import ADVICE, Code, EnqueueCode
+from postseal.rules.delivery import ADVICE, ADVICE_BY_STATUS, Code, EnqueueCode
 
 HEADERS: Final[tuple[Header, ...]] = (
     (
@@ -188,7 +188,6 @@ ADVICE_BY_CODE: Final[dict[str, str]] = ADVICE | {
     Code.CONNECT_FAILED: "the connection failed: check the URL, and whether the receiver is running",
     Code.TLS_FAILED: f"the TLS handshake failed: {ADVICE[Code.TLS_FAILED]}",
     Code.STATUS_3XX: "the receiver sent a redirect, which is not followed: change the URL",
-    Code.STATUS_4XX: "the receiver refused the request: see its own log",
     Code.STATUS_5XX: "the receiver answered with a server error: see its own log",
     Code.REJECTED: "the device refused the command, which is final: dismiss it, and send a new command",
     Code.INVALID: "the device found the signature, payload or route invalid: see its own log",
@@ -201,17 +200,6 @@ ADVICE_BY_CODE: Final[dict[str, str]] = ADVICE | {
     EnqueueCode.SIGNING_KEY_MISSING: "the worker has no signing key: create one, or copy its file to the worker",
     EnqueueCode.SIGNING_FAILED: "the signing key is unusable: check its file on the worker's machine",
     EnqueueCode.EXPIRED: "the intent expired before a worker signed it: enqueue a new one",
-}
-ADVICE_BY_STATUS: Final = {
-    401: "the receiver did not accept the signature: check its secret and its clock",
-    403: "the receiver denied access: check its secret, its clock and its firewall",
-    404: "the receiver does not know this path: check the URL",
-    405: "the receiver does not accept POST at this path: check the URL",
-    413: "the request is too large for the receiver: raise its limit",
-    500: "the request arrived, but the receiver's code failed: see its own log",
-    502: "a proxy got no valid response from the receiver: check that the receiver is running",
-    503: "the receiver is overloaded or down: see its own log",
-    504: "a proxy stopped waiting for the receiver: check why the receiver is slow",
 }
 
 

@@ -23,7 +23,7 @@ from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import Id, IdempotencyKey, ProjectId, Request, Result, Uuid, doc, from_milliseconds
 from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
-from postseal.rules.delivery import ADVICE, MAX_TRIES, Code
+from postseal.rules.delivery import ADVICE, ADVICE_BY_STATUS, MAX_TRIES, Code
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, decode_json
 
@@ -459,7 +459,9 @@ def _view(delivery: Document) -> View:
     if "why" in record:
         record["why"] = record["why"]["sentence"]
         if delivery["why"]["code"] == Wait.BACKING_OFF:
-            record["advice"] = "After fixing the cause, skip the wait with `postseal delivery send-now`."
+            status = delivery["attempts"][-1].get("status") if delivery["attempts"] else None
+            cause = ADVICE_BY_STATUS.get(status or 0, "fix the cause")
+            record["advice"] = f"{cause[0].upper()}{cause[1:]}. Then skip the wait with `postseal delivery send-now`."
         elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":
             record["advice"] = "Resume its deliveries with `postseal destination enable`."
     if delivery["state"] in ("pending", "delivering"):  # The limit would confuse: refunds and redrives raise it.

@@ -34,7 +34,7 @@ from postseal.errors import AdminError, Reason, Unavailable
 from postseal.registry import streams
 from postseal.registry.fields import AuditReason, Id, Limit, ProjectFilter, Request, Result, doc
 from postseal.registry.operation import DEFAULT_LIMIT, Document, Operator, Table, View, operation
-from postseal.rules.delivery import ADVICE, AttemptResult, Code
+from postseal.rules.delivery import ADVICE, AttemptResult, Code, advise
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import ID
 
@@ -654,7 +654,8 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
 _CHECK_THE_SERVER: Final = "the server's proxy, network or clock may be the cause: run this test there for details"
 _STILL_DISABLED: Final = "The destination is disabled: its deliveries wait for `postseal destination enable`."
 _STILL_WAITING: Final = (
-    "Deliveries wait for a retry: skip the wait with "
+    "Deliveries wait for a retry. The test had no data, so they may still fail for their size or content: "
+    "see `postseal delivery show`. Skip the wait with "
     "`postseal delivery send-now {tenant} {project} --all --destination {destination}`."
 )
 _running_tests: list[tuple[str, str]] = []  # The tenant and project of each test.
@@ -675,7 +676,9 @@ def _test_failure(result: Document) -> str | None:
     if result["delivered"]:
         return None
     status = f", HTTP {result['status']}" if "status" in result else ""
-    advice = result.get("advice") or ADVICE.get(result["code"], "see the log of the sending machine")
+    advice = (
+        result.get("advice") or advise(result["code"], result.get("status")) or "see the log of the sending machine"
+    )
     return f"the test of destination {result['destination']} failed ({result['code']}{status}): {advice}"
 
 

@@ -55,7 +55,7 @@ ADVICE: Final[dict[str, str]] = {
     ),
     Code.SEND_TIMEOUT: "the receiver took longer than send_timeout_s: it should store the event and process it later",
     Code.STATUS_3XX: "the receiver has moved: set its new URL with `postseal destination change`",
-    Code.STATUS_4XX: "after 401 or 403 check the receiver's secret and its clock, after 404 the URL",
+    Code.STATUS_4XX: "the receiver refused the request: check the URL, and see the receiver's own log",
     Code.STATUS_5XX: "the receiver failed: see its own log",
     Code.RATE_LIMITED: "the receiver is limiting requests: try again later",
     Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination or webhook",
@@ -73,9 +73,25 @@ ADVICE: Final[dict[str, str]] = {
     Code.LEASE_EXPIRED: "the worker or the device crashed or hung during the attempt: see its log",
 }
 """How an operator can fix a failed attempt."""
+ADVICE_BY_STATUS: Final = {
+    401: "the receiver did not accept the signature: check its secret and its clock",
+    403: "the receiver denied access: check its secret, its clock and its firewall",
+    404: "the receiver does not know this path: check the URL",
+    405: "the receiver does not accept POST at this path: check the URL",
+    413: "the request is too large for the receiver: raise its limit",
+    500: "the request arrived, but the receiver's code failed: see its own log",
+    502: "a proxy got no valid response from the receiver: check that the receiver is running",
+    503: "the receiver is overloaded or down: see its own log",
+    504: "a proxy stopped waiting for the receiver: check why the receiver is slow",
+}
 
 UNREACHABLE = {Code.DNS_FAILED, Code.ADDRESS_REFUSED, Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED}
 """Failures that the receiver, our network or our settings may have caused."""
+
+
+def advise(code: str | None, status: int | None) -> str | None:
+    """Return the advice for a failed attempt, if there is any."""
+    return ADVICE_BY_STATUS.get(status or 0) or ADVICE.get(code or "")
 
 
 class EnqueueCode(StrEnum):

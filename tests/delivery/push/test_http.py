@@ -421,6 +421,13 @@ async def test_local_failure_is_logged_without_its_message(
     assert "hush" not in str(log.mock_calls)
 
 
+async def test_a_failure_status_is_logged_with_its_own_advice():
+    async with receiving(response(413)) as receiver:
+        with capture_logs() as logs:
+            await push(receiver.url)
+    assert [(line["event"], "too large" in line["advice"]) for line in logs] == [("attempt_failed", True)]
+
+
 async def test_local_failure_after_sending_costs_the_attempt(monkeypatch: pytest.MonkeyPatch):
     async with receiving(NO_CONTENT, close_after()) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url)) == DELIVERED
@@ -445,5 +452,5 @@ async def test_logs_have_no_url_or_response(caplog: pytest.LogCaptureFixture, mo
         async with receiving(script) as receiver:
             await push(f"{receiver.url}?hush")
     assert "127.0.0.1" in str((await push("http://hush.example/", allowed=())).advice)
-    assert [call.args for call in log.mock_calls] == [("attempt_failed",)]
+    assert [call.args for call in log.mock_calls] == [("attempt_failed",)] * 4
     assert "hush" not in caplog.text + str(log.mock_calls) + repr(to("https://hush.example/", body=b"hush"))

@@ -25,7 +25,7 @@ async def test_an_attempt_that_ends_does_not_cancel_the_connection(monkeypatch: 
     clients, may_end = list[object](), asyncio.Event()
 
     async def connect(_url: str, **_options: object) -> object:
-        clients.append(SimpleNamespace(is_connected=True, advice=None))
+        clients.append(SimpleNamespace(is_connected=True, advice=None, throttled=False, code=None, status=None))
         await may_end.wait()
         return clients[-1]
 

@@ -45,7 +45,7 @@ from postseal.errors import NO_ROUTE
 from postseal.limits import paused
 from postseal.logs import Throttle, log_error
 from postseal.process import OUT_OF_RESOURCES
-from postseal.rules.delivery import AttemptResult, Code
+from postseal.rules.delivery import AttemptResult, Code, advise
 from postseal.settings import Settings, read_networks
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
@@ -185,9 +185,11 @@ class HttpSender:
 
         Advice may name an IP address, even one that is the URL's host. It must quote no other part of the URL.
         """
-        if result.advice and self._log_throttle.admit(tenant=request.tenant, why=result.advice):
+        # A test shows the general advice itself, and a rate limit is no fault.
+        advice = result.advice or (None if request.is_test or result.throttled else advise(result.code, result.status))
+        if advice and self._log_throttle.admit(tenant=request.tenant, why=advice):
             names = {"tenant": request.tenant, "project": request.project, "destination": request.destination}
-            _log.warning("attempt_failed", **names, code=result.code, advice=result.advice)
+            _log.warning("attempt_failed", **names, code=result.code, advice=advice)
 
     async def _test(self, attempt: _Attempt) -> AttemptResult:
         """After a failure, start at each further address in turn."""
