@@ -265,8 +265,13 @@ def test_a_repeat_of_a_damaged_pending_event_does_not_succeed(home: Path, opened
     with Device(home) as device:
         device.send("heartbeat", beat(100), idempotency_key="key")
     write_at(home, (home / "device.db").read_bytes().index(b":100}"), b":900}")
-    with pytest.raises(EventConflict):
-        opened(home).send("heartbeat", beat(100), idempotency_key="key")
+    device = opened(home)
+    with pytest.raises(EventConflict, match="damaged: sync, drop it"):
+        device.send("heartbeat", beat(100), idempotency_key="key")
+    device.sync()
+    device.outbox.drop(device.outbox.entries("rejected")[0].number)
+    device.send("heartbeat", beat(100), idempotency_key="key")
+    assert device.sync().acknowledged == 1
 
 
 def test_an_event_with_a_flipped_filler_flag_blocks_no_project(plane: Plane, device: Device):

@@ -240,10 +240,11 @@ class EventWriter:
         if not is_same_key:  # The index points to another event.
             raise Damaged
         new_data = {**event.data, "kind": event.kind}
-        # The id is a hash of the original data. Once the service has that data, damage to this copy does not matter.
-        has_arrived = state == "acknowledged" and event_id == _event_id(key, route, new_data)
-        if not (has_arrived or is_canonical(canonical_json(data), new_data)):
-            raise EventConflict("this idempotency key was used for another event: nothing was stored")
+        if not is_canonical(canonical_json(data), new_data):
+            if event_id != _event_id(key, route, new_data):  # The id is a hash of the original data.
+                raise EventConflict("this idempotency key was used for another event: nothing was stored")
+            if state != "acknowledged":  # Otherwise the service has the intact data.
+                raise EventConflict("the stored copy of this event is damaged: sync, drop it, and then send it again")
         if state == "rejected" and reason != Reason.KIND_UNKNOWN:
             raise EventConflict(f"this event was rejected before ({reason}): retry or drop it in the outbox")
         return Sent(project, abs(sequence), event_id, again=True)
