@@ -371,8 +371,8 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
             raise AdminError(
                 Reason.CONFLICT,
                 f"nothing was revoked, because a credential of {holder!r} also has other projects. "
-                "Revoke the other credentials by id, or with --device instead of --project. With --include-shared, "
-                "such credentials are revoked too, and their holders lose access to the other projects",
+                "For a holder with only this project, revoke by id, or use --device instead of --project. "
+                "--include-shared revokes all matches, and their holders then lose access to the other projects too",
             )
     newest, revoked, last = dict[str | None, int](), set[str](), None
     while page := await operator.transact(Operator.fetch, _Candidate, SCAN, request, last=last, limit=ROWS_PER_STEP):
