@@ -661,3 +661,18 @@ def test_the_shared_limit_also_ends_for_a_receiver_that_is_always_slow():
     for _ in range(300):
         flow.record(AttemptResult(), began_s=20.0, now_s=32.0)
     assert flow.shared.limit is None
+
+
+@pytest.mark.parametrize(
+    ("success_s", "later_s", "is_ordered", "is_rate_limit"),
+    [(14.0, 20.0, False, True), (2.0, 20.0, False, False), (14.0, 700.0, False, False), (14.0, 20.0, True, False)],
+)
+def test_a_timeout_soon_after_a_success_that_nearly_timed_out_may_be_a_rate_limit(
+    success_s: float, later_s: float, is_ordered: bool, is_rate_limit: bool
+):
+    """`limit_req` of nginx without `nodelay` queues the excess requests, and their timeouts cost attempts."""
+    flow, timeout = Flow(16, 0.0), AttemptResult(Code.SEND_TIMEOUT)
+    flow.record(AttemptResult(), began_s=0.0, now_s=success_s)
+    flow.record(AttemptResult(), began_s=success_s, now_s=success_s + 0.1)
+    flow.record(timeout, began_s=later_s - 15, now_s=later_s)
+    assert flow.is_rate_limit(timeout, later_s, is_ordered=is_ordered) == is_rate_limit

@@ -213,7 +213,7 @@ def decide(
     Throttling and failures on our side pause the whole destination, so they do not count and get the shortest delay.
     After three days of failures (`failing_long`) they do count, unless the failure is certainly on our side.
 
-    Three results have an uncertain cause: a 503 with `is_rate_limit`, a server error with `Retry-After`, and a refusal
+    Three results have an uncertain cause: one with `is_rate_limit`, a server error with `Retry-After`, and a refusal
     with `is_skewed`. The payload may be at fault, so their backoff grows and refunds end after MAX_REFUNDED_RETRIES.
     `failing_long` cannot end these refunds alone, because it stays false while other deliveries succeed.
     """

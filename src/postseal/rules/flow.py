@@ -22,6 +22,7 @@ BLOCKED_AFTER_429S = 8  # more 429s without `Retry-After` suggest a block that r
 LONGEST_BLOCKED_PAUSE_S = 120.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 FORGET_LIMIT_S = 7200.0  # how long a 503 counts as a rate limit; it must outlast a delivery's longest backoff
+QUEUED_SHARE = 0.5  # a success that took this fraction of the time limit may have waited in a rate limit's queue
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
 ISOLATED_REFUSAL_S = 2.0  # a refusal is isolated after this long without one; shorter than a delivery's first backoff
@@ -76,6 +77,8 @@ class Flow:
         self._untimed_429s = 0  # 429s without `Retry-After` since the last success
         self._paused_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
         self._limited_s = -inf  # the time of the first success after the latest pause for a refusal
+        self._slowest_s, self._slowest_at_s = 0.0, -inf  # the duration and the time of the slowest recent success
+        self._timeout_s = inf  # the duration of the latest timeout
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
         self._last_success_us: int = 0  # of all workers, on the database's clock
         self._is_accepting = False  # whether that time has changed since the latest pause for a refusal
@@ -93,11 +96,18 @@ class Flow:
         return min(OUTAGE_SHARE * self._outage_s, LONGEST_OUTAGE_PAUSE_S)
 
     def is_rate_limit(self, attempted: AttemptResult, now_s: float, *, is_ordered: bool) -> bool:
-        """Return whether a recorded result is a 503 from a receiver that recently accepted a request after a pause.
+        """Return whether a rate limit may have caused a recorded 503 or timeout.
 
-        Without that success, the 503 may be an outage, in which the attempt limit must apply. An ordered
-        destination forgets the limit sooner: its retries come early, and a bad delivery blocks all later deliveries.
+        A 503 qualifies if the receiver recently accepted a request after a pause. Without that success, the 503 may be
+        an outage, in which the attempt limit must apply. An ordered destination forgets the limit sooner: its retries
+        come early, and a bad delivery blocks all later deliveries.
+
+        A timeout qualifies if a recent success nearly timed out too, as happens when a rate limit queues requests.
+        An ordered destination has one request in flight, so it builds no queue.
         """
+        if attempted.code is Code.SEND_TIMEOUT:
+            is_recent = now_s - self._slowest_at_s <= FORGET_PAUSE_S
+            return not is_ordered and is_recent and self._slowest_s >= QUEUED_SHARE * self._timeout_s
         memory_s = FORGET_PAUSE_S if is_ordered else FORGET_LIMIT_S
         return attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and now_s - self._limited_s <= memory_s
 
@@ -124,6 +134,8 @@ class Flow:
         if attempted.delivered:
             self._on_success(began_s, now_s)
             return None
+        if attempted.code is Code.SEND_TIMEOUT:
+            self._timeout_s = now_s - began_s
         saw_success = began_s < self._succeeded_s
         self.shared.on_failure(attempted, began_s, now_s, saw_success=saw_success)
         requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S) if attempted.throttled else 0.0
@@ -172,6 +184,9 @@ class Flow:
             self._limited_s = now_s
         self._pauses, self._failures, self._untimed_429s, self._succeeded_s = 0, 0, 0, now_s
         self._outage_s = 0.0
+        is_slow = now_s - began_s >= min(self._slowest_s, QUEUED_SHARE * self._timeout_s)
+        if is_slow or now_s - self._slowest_at_s > FORGET_PAUSE_S:
+            self._slowest_s, self._slowest_at_s = now_s - began_s, now_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, self._limit + 1)
         self._pacer.on_success(now_s)
