@@ -755,3 +755,35 @@ def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(
         finally:
             may_return.set()
         until(lambda: plane.states("sensor") == ["delivered"])
+
+
+def test_the_download_of_a_large_command_delays_no_other_project(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """On a slow link, all projects waited for the claim's response."""
+    for name, value in {"SHARED_BYTES": 100, "DOWNLOAD_POLL_S": 0, "BUSY_POLL_S": 0.05, "SHARED_WAIT_S": 1}.items():
+        monkeypatch.setattr(receive, name, value)
+    monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 600)
+    plane.enrol(home := tmp_path / "slow", "slow", "apollo", "zeus")
+    device, is_downloading, may_end, handled = opened(home), threading.Event(), threading.Event(), list[str]()
+
+    def stall_apollo(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if b'"envelope"' in response and b"apollo" in response:
+            is_downloading.set()
+            may_end.wait(2 * WAIT_LIMIT_S)
+        return response
+
+    plane.deliver("slow", project="apollo")
+    with listening(between(plane.url, stall_apollo)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(lambda command: handled.append(command.project)):
+            try:
+                until(is_downloading.is_set)
+                plane.deliver("slow", project="zeus")
+                until(lambda: handled == ["zeus"], within_s=15)
+                assert device.status().conditions == []
+            finally:
+                may_end.set()
+            until(lambda: plane.states("slow") == ["delivered"] * 2)
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2

@@ -526,3 +526,11 @@ def test_a_key_revoked_during_a_claim_gets_nothing(puller: Puller) -> None:
         assert waiting.answer().reason == "key_revoked"
         left = owner.execute("SELECT token, attempt_limit - attempt FROM queue WHERE tenant = %s", tenant)
         assert left.fetchall() == [(None, 100)]
+
+
+@pytest.mark.parametrize(("max_bytes", "has_token", "items"), [(100, True, 0), (10_000, True, 2), (100, False, 2)])
+def test_a_claim_omits_leases_beyond_max_bytes(puller: Puller, max_bytes: int, has_token: bool, items: int) -> None:
+    puller.enqueue(2)
+    claimed = puller.ask(CLAIM, {"maxBytes": max_bytes} | ({"token": str(uuid4())} if has_token else {})).document
+    assert (len(claimed["items"]), len(claimed.get("omitted", []))) == (items, 2 - items)
+    assert puller.claim() == []

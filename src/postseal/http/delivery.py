@@ -57,6 +57,7 @@ from postseal.wire.envelope import (
     ENVELOPE_MEDIA_TYPE,
     MAX_ENQUEUE_BYTES,
     MAX_ENVELOPE_BYTES,
+    MAX_INTEGER,
     canonical_json,
     wrap,
 )
@@ -447,7 +448,7 @@ def _describe_enqueued(enqueued: Enqueued, status: int | UnsetType = UNSET) -> E
     )
 
 
-class Claim(Struct, frozen=True, forbid_unknown_fields=True):
+class Claim(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """A request for deliveries. To prevent replays, `number` must be higher than in the device's earlier claims."""
 
     number: Sequence
@@ -457,6 +458,9 @@ class Claim(Struct, frozen=True, forbid_unknown_fields=True):
     only: Annotated[tuple[Id, ...], Meta(description="Skip all other projects.")] | UnsetType = UNSET
     token: Annotated[Uuid, Meta(description="A random token. Reusing it returns the same leases.")] | UnsetType = UNSET
     renew: Annotated[bool, Meta(description="Renew the leases with this token, and claim nothing.")] = False
+    max_bytes: Annotated[
+        int, Meta(ge=0, le=MAX_INTEGER, description="With `token`: if the payloads are larger in total, omit them all.")
+    ] = MAX_INTEGER
 
 
 class ClaimedDelivery(Struct, frozen=True, rename="camel"):
@@ -479,7 +483,7 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
 class OmittedDelivery(Struct, frozen=True):
     """A delivery that is leased with the claim's token, but whose envelope is not returned.
 
-    The claim either renewed the lease, or excluded the delivery with `skip`, `only` or `limit`.
+    The claim either renewed the lease, or excluded the delivery with `skip`, `only`, `limit` or `maxBytes`.
     """
 
     delivery: str
@@ -603,6 +607,9 @@ class PullEndpoints:
                 raise
         if token and claim.only == ():
             return describe(await self._queue.find_leases(caller, token))
+        if token and sum(len(each.payload) for each in leases) > claim.max_bytes:
+            skip.update(caller.projects)
+            return describe([(lease, self._lease_s) for lease in leases])
         items = [_describe_lease(lease, self._lease_s) for lease in leases]
         return ClaimedDeliveries(items, self._lease_s, destinations.disabled)
 

@@ -13,13 +13,15 @@ A lease that the device never settles costs its command an attempt. These rules 
    or a rate limit delays its download, and each later try starts with a renewal.
 7. A gateway's 429 or 503 may be about one command. If claims work, the device abandons the lease PATIENCE_S
    after it ends.
+8. With `maxBytes`, the service leases large commands but omits them. They are downloaded like those of a lost claim,
+   so a slow link delays only their own project.
 
 Only the receiver's main thread claims and renews. Any thread may download.
 """
 
 import math
 import threading
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -105,7 +107,7 @@ class _SentClaim:
     request: dict[str, Any]  # Its number, token and limit.
     sent_s: float
     give_up_s: float = math.inf  # One lease after the first renewal that failed outside an outage.
-    is_duplicated: bool = False  # The service refused a second copy. That is no sign of a fault of the link.
+    is_harmless: bool = False  # The service omitted commands or refused a second copy. The link has no fault.
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,26 +167,26 @@ class Claims:
         self._was_throttled = False
         self._is_poll_open = False  # Whether a long poll may still wait at the service.
 
-    def claim(self, projects: dict[str, list[str]], wait_s: int) -> Claim | None:
-        """Claim with the `skip` or `only` in `projects`. Return None if the service treats the claim as a repeat."""
+    def claim(self, selection: Mapping[str, object], wait_s: int) -> Claim | None:
+        """Claim with the `skip`, `only` or `maxBytes` in `selection`. Return None for a repeat or omitted commands."""
         request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
         try:
             self.poll_ends_s, self._is_poll_open = started_s + wait_s, wait_s > 0
             if self._to_repeat:
-                response = self.post(CLAIM_PATH, request | projects | {"wait": wait_s}, wait_s)
+                response = self.post(CLAIM_PATH, {**request, **selection, "wait": wait_s}, wait_s)
                 self._to_repeat = None
                 if response.reason == Reason.CLAIM_REPEATED:
                     self.lost = _SentClaim(request, started_s)
                     return None
             else:
-                response = self._post_claim(request, projects, wait_s)
+                response = self._post_claim(request, selection, wait_s)
             if response.problem and response.problem.highest == self._number:
                 # A proxy or the HTTP client repeated the claim. The first copy may still lease commands.
                 # Only a poll that was cut shortens the wait. Some proxies also repeat every poll that has finished.
                 was_cut = uptime_s() - started_s < wait_s or self._http.failed_s > failed_s
                 if wait_s and was_cut:
                     self.max_wait_s = max(1, wait_s // 2)
-                self.lost = _SentClaim(request, started_s, is_duplicated=True)
+                self.lost = _SentClaim(request, started_s, is_harmless=True)
                 return None
             if response.reason == Reason.UNAVAILABLE or (response.problem and self._http.failed_s > failed_s):
                 self.lost = _SentClaim(request, started_s)  # This try or an earlier try may have committed.
@@ -200,8 +202,8 @@ class Claims:
         finally:
             self.poll_ends_s = 0.0
         self._was_throttled, self.succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
-        if claim.omitted:  # A repeat has left out a project that the first request included.
-            self.lost = self._latest
+        if claim.omitted:  # The commands are large, or a repeat has left out a project of the first request.
+            self.lost = _SentClaim(request, started_s, is_harmless=True)
             return None
         self.max_wait_s, self.lease_s = min(self.max_wait_s + bool(wait_s), MAX_WAIT_S), claim.lease_s
         if wait_s and self._http.session.throttled_s > started_s:  # In a long outage, the claim would have failed too.
@@ -228,12 +230,12 @@ class Claims:
         self._number = max(self._number % MAX_INTEGER + 1, self._http.session.now_ms())
         return {"limit": self.size, "number": self._number, "token": str(uuid4())}
 
-    def _post_claim(self, request: dict[str, Any], projects: dict[str, list[str]], wait_s: int) -> Response:
+    def _post_claim(self, request: dict[str, Any], selection: Mapping[str, object], wait_s: int) -> Response:
         """Send a claim, and raise its number if the service has seen a higher one."""
 
         def post(number: int) -> Response:
             request["number"] = self._number = number
-            return self.post(CLAIM_PATH, request | projects | {"wait": wait_s}, wait_s)
+            return self.post(CLAIM_PATH, {**request, **selection, "wait": wait_s}, wait_s)
 
         # A proxy's 409 may hide `claim_repeated`, so try ever higher numbers.
         # Each lead is added to the clock, so the same lead is high enough again after a restart.

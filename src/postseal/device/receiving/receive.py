@@ -57,6 +57,7 @@ DOWNLOAD_POLL_S: Final = 5.0  # The time between claims during a download, which
 FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of its results.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
+SHARED_BYTES: Final = 10_000  # All projects wait for its response too, so larger commands get downloads of their own.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
@@ -359,15 +360,15 @@ class Receiver:
         skipped.update(full, self._dispatcher.find_conflicts())
         if self._keys.are_replaced:  # Every command would fail verification and lose an attempt.
             skipped.update(self._list_projects())
-        projects, streams = {"skip": sorted(skipped)}, self._outbox.streams()
+        selection, streams = dict[str, object](skip=sorted(skipped)), self._outbox.streams()
         if len(skipped) > MAX_NAMED_PROJECTS:
             others = [stream.project for stream in streams if stream.project not in skipped]
-            projects = {"only": random.sample(others, min(len(others), MAX_NAMED_PROJECTS))}
+            selection = dict[str, object](only=random.sample(others, min(len(others), MAX_NAMED_PROJECTS)))
         try:
             if call.has_threads and len(streams) > 1:
-                wait_s = min(wait_s, SHARED_WAIT_S)
+                wait_s, selection["maxBytes"] = min(wait_s, SHARED_WAIT_S), SHARED_BYTES
                 self._http.max_timeout_s = SHARED_TIMEOUT_S + 2 * self._http.latency_s
-            claim = self._claims.claim(projects, wait_s)
+            claim = self._claims.claim(selection, wait_s)
         finally:
             self._http.max_timeout_s = math.inf
         if not claim:
@@ -485,7 +486,7 @@ class Receiver:
     def _download(self, download: Download, http: HttpClient) -> Claim | None:
         project, subject = download.first.project, f"commands of {download.first.project}"
         earlier = self._conditions.get(subject)
-        if not (earlier or download.claim.is_duplicated):  # The process may end during the download.
+        if not (earlier or download.claim.is_harmless):  # The process may end during the download.
             advice = (
                 "Unless this process still downloads the command, the service repeats it after its lease."
                 " If this persists, check the link's speed, and look for a firewall or proxy."
