@@ -260,3 +260,24 @@ def test_a_passing_login_portal_does_not_delay_the_recovery(plane: Plane, device
         device.sync(retry_for_s=0)
     with gateway(plane, device):
         assert device.sync(retry_for_s=0).acknowledged == 1
+
+
+def test_a_recovery_replaces_a_credential_that_expired_before_the_device_saw_it(plane: Plane, device: Device):
+    """The response to an earlier recovery was lost, and the device asked for the same credential forever."""
+    device._store.write("UPDATE device SET credential_next = credential")
+    plane.query(EXPIRE)
+    use_unknown_credential(device)
+    send(device, 1)
+    with gateway(plane, device):
+        assert device.sync(retry_for_s=0).acknowledged == 1
+
+
+def test_a_renewal_asks_for_another_credential_after_a_conflict(plane: Plane, device: Device):
+    device._store.write("UPDATE device SET credential_renews_ms = 0")
+    before = read_identity(device._store).credential_expires_ms
+    with gateway(plane, device, lambda request: 409 if b"/device/credential" in request else None):
+        device.sync(retry_for_s=0)
+    assert [each.subject for each in device.status().conditions] == ["renewal of the credential"]
+    with device._store.transaction() as database:
+        stored = database.execute("SELECT credential_next, credential_expires_ms FROM device").fetchone()
+    assert tuple(stored) == (None, before)

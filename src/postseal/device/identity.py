@@ -22,7 +22,13 @@ import msgspec
 
 from postseal.device.logs import log
 from postseal.device.network.http import FIRST_EXTENDED_STEP, NEW_CODE, HttpClient, Session
-from postseal.device.network.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request
+from postseal.device.network.responses import (
+    ForeignResponse,
+    HiddenConflict,
+    HiddenRefusal,
+    Response,
+    advise_on_request,
+)
 from postseal.device.storage.files import DISK_ADVICE, OWNER_ADVICE, file_error, read_file, reraise_interrupt, stamp
 from postseal.device.storage.home import Home
 from postseal.device.storage.locks import IdentityChanged
@@ -570,12 +576,18 @@ class StoredSession(Session):
 
     def _recover(self, http: HttpClient, identity: Identity, key: SigningKey, *, is_confirmed: bool) -> bool:
         """Return whether the device has adopted a new credential. An unconfirmed key may be another tenant's."""
-        for _ in range(2):
+        for is_last in (False, True):
             token = _next_credential(self._store)
             code = recovery_code(token.credential_id, token.secret_hash)
             document = {"tenant": identity.tenant, "device": identity.device, **_describe_credential(token)}
             document |= key.registration(identity.tenant, identity.device, code)
-            response = http.post_anonymously(RECOVERY_PATH, document)
+            try:
+                response = http.post_anonymously(RECOVERY_PATH, document)
+            except HiddenConflict:  # A gateway may have replaced the service's `conflict`.
+                _discard_credential(self._store, token)
+                if is_last:
+                    raise
+                continue
             if response.problem is None and not is_confirmed:
                 break
             if response.problem is None or response.problem.retryable:
@@ -732,7 +744,11 @@ class Renewer:
         if not identity.is_renewal_due:
             return
         token = _next_credential(self._store)
-        response = self._http.post("/v1/device/credential", _describe_credential(token))
+        try:
+            response = self._http.post("/v1/device/credential", _describe_credential(token))
+        except HiddenConflict:  # A gateway may have replaced the service's `conflict`.
+            _discard_credential(self._store, token)
+            raise
         if response.reason == Reason.CONFLICT:
             _discard_credential(self._store, token)
         _adopt_credential(self._store, token, response, identity.contact_ms)
