@@ -17,6 +17,7 @@ from disks import in_own_namespace, mounted, read_only
 from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull, system
 from postseal.device.enrolment import enrol
 from postseal.device.identity import read_identity
+from postseal.device.storage.conditions import SPARSE_CODES, Conditions
 from postseal.device.storage.files import DISK_ADVICE
 from postseal.device.storage.home import Home
 from postseal.device.storage.locks import FileLock
@@ -591,3 +592,9 @@ def test_the_status_through_a_read_only_view_points_to_the_writable_mount(home: 
     )
     [condition] = Device.inspect(home).conditions
     assert "writable mount of its home, check the status there. Otherwise it stores no new events" in condition.text
+
+
+def test_a_full_disk_does_not_lend_its_advice_to_other_faults(tmp_path: Path):
+    (tmp_path / "condition.sending").write_bytes(bytes(1 + SPARSE_CODES.index("not_the_service")))
+    [condition] = Conditions(tmp_path).current()
+    assert (condition.code, condition.advice.startswith("Follow the advice in the log")) == ("not_the_service", True)

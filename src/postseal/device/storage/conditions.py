@@ -16,7 +16,7 @@ import msgspec
 
 from postseal.device import system
 from postseal.device.logs import get_logger
-from postseal.device.storage.files import DISK_ADVICE, INODE_ADVICE, SPACE_ADVICE
+from postseal.device.storage.files import INODE_ADVICE, SPACE_ADVICE
 from postseal.device.storage.locks import (
     HomeReplaced,
     IdentityChanged,
@@ -133,11 +133,13 @@ class Conditions:
                 return None
             return Condition(subject, "unknown", f"{self._file(subject)} cannot be read", "Delete this file.")
         text = f"The disk under {self._folder} is full, so further problems appear only in the log"
+        advice = SPACE_ADVICE
         if (code := SPARSE_CODES[len(raw) - 1]) == "gap_open":
             text = f"A gap stayed open because the disk under {self._folder} was full. Readers get no later events"
         elif code != "disk_full":
             text = f"{subject}: {code}. The disk under {self._folder} was full, so the details appear only in the log"
-        return Condition(subject, code, text, DISK_ADVICE[errno.ENOSPC])
+            advice = "Follow the advice in the log. Or free some space, and the next failure shows its advice here."
+        return Condition(subject, code, text, advice)
 
     def current(self) -> list[Condition]:
         """Return all conditions, ordered by subject."""
