@@ -15,7 +15,16 @@ from postseal.logs import cause_of, logging_errors
 
 T = TypeVar("T")
 
+FROZEN_S = 1.0
+FROZEN = "the postseal process was frozen or overloaded"
+FROZEN_ADVICE = "check the CPU, memory and swap of its machine"
+
 _log = structlog.get_logger("postseal")
+
+
+def was_frozen_at(deadline_s: float | None) -> bool:
+    """Whether a timeout with this deadline, on the event loop's clock, fired late. The peer may have been in time."""
+    return deadline_s is not None and asyncio.get_running_loop().time() > deadline_s + FROZEN_S
 
 
 def start_shared(work: Coroutine[object, object, T]) -> asyncio.Task[T]:

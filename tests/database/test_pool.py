@@ -34,7 +34,7 @@ from postseal.feed import pusher
 from postseal.ingest.store import BEGIN_GROUP
 from postseal.registry.authentication import TokenVerifier
 from postseal.wire.identity import generate_credential
-from until import read_until_closed, until, until_async
+from until import LoopClock, read_until_closed, until, until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -704,3 +704,14 @@ async def test_callers_that_have_given_up_do_not_accumulate_during_an_outage(mon
             with pytest.raises(Unavailable):
                 await database.transact(lambda connection: connection.execute("SELECT"), tenant=None)
         assert database.stats().waiting <= 2
+
+
+async def test_a_frozen_process_does_not_blame_the_database(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def freeze(connection: Connection) -> None:
+        clock.advance(60)
+        await connection.execute("SELECT pg_sleep(2)")
+
+    clock = LoopClock(monkeypatch)
+    async with Database(access.of(Part.INGEST), prepare=True) as ingest:
+        with pytest.raises(Unavailable, match="process was frozen"):
+            await ingest.transact(freeze, tenant=None)

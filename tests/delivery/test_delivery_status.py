@@ -407,3 +407,15 @@ def test_a_redrive_that_races_with_the_last_attempt_asks_for_a_repeat(access: Ac
     monkeypatch.setattr("postseal.delivery.dead_letters.redrive_one", AsyncMock(return_value=None))
     with pytest.raises(AdminError, match="repeat the call"):
         run_operation(access, redrive, RedriveOne("apollo", str(delivery)))
+
+
+@pytest.mark.parametrize(("backoff_s", "expected"), [(5, "receiver_busy"), (3000, "backing_off")])
+def test_the_longer_of_backoff_and_pause_explains_the_delay(access: Access, backoff_s: int, expected: str):
+    """The advice for a short backoff was `send-now`, which ended the pause that the receiver had requested."""
+    orders = new_recipient(access)
+    failed, _ = orders.publish(2)
+    orders.settle(settled(orders.lease(fresh=1), Verdict.RETRY, Code.STATUS_5XX, delay_s=backoff_s))
+    orders.as_owner("UPDATE destination_health SET paused_until = now() + interval '10 minutes'")
+    why = shown(orders, failed).why
+    assert why is not None
+    assert why.code == expected

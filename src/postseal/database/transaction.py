@@ -22,6 +22,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.exchange import Call, Connection, Result, Statement, exchange
 from postseal.errors import TenantFenced, Unavailable
+from postseal.tasks import FROZEN, FROZEN_ADVICE, was_frozen_at
 
 T = TypeVar("T")
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
@@ -359,7 +360,7 @@ async def within_deadline(connection: Connection, work: Coroutine[Any, Any, T], 
     The end of that time, a second cancellation or the deadline shuts the socket down. No cancel request is sent,
     because a cancelled COMMIT may still take effect.
     """
-    task = asyncio.ensure_future(work)
+    task, ends_s = asyncio.ensure_future(work), asyncio.get_running_loop().time() + deadline_s
     try:
         done, _ = await asyncio.wait({task}, timeout=deadline_s)
     except asyncio.CancelledError:
@@ -370,9 +371,12 @@ async def within_deadline(connection: Connection, work: Coroutine[Any, Any, T], 
             await _interrupt(connection, task)
         raise
     if not done:
-        await _interrupt(connection, task)
+        problem = f"the database did not answer within {deadline_s:g} s"
         advice = "check its load, the network and any synchronous standby"
-        raise Unavailable(f"the database did not answer within {deadline_s:g} s: {advice}")
+        if was_frozen_at(ends_s):
+            problem, advice = f"a database call timed out because {FROZEN}", FROZEN_ADVICE
+        await _interrupt(connection, task)
+        raise Unavailable(f"{problem}: {advice}")
     return task.result()
 
 

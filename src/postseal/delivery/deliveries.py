@@ -394,9 +394,10 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
     # A new delivery also seems delayed if this clock is behind the database's, so each case needs a failure code.
     if due is not None and due.timestamp() > time.time():
         retry = f"the next attempt is due at {due:%Y-%m-%d %H:%M:%SZ}."
-        if code and _is_counted(delivery):
+        paused_until_ms = delivery.destination_paused_until_ms
+        if code and _is_counted(delivery) and paused_until_ms != delivery.next_attempt_at_ms:
             return Why(Wait.BACKING_OFF, f"Attempt {delivery.attempt} failed ({code}); {retry}")
-        if last_code and delivery.destination_paused_until_ms is not None:
+        if last_code and paused_until_ms is not None:
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({last_code}); {retry}")
         if code == Code.RATE_LIMITED:
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({code}); {retry}")

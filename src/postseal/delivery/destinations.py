@@ -496,7 +496,7 @@ async def enable(connection: Connection, tenant: str, stream: int) -> bool:
     show="destination {destination} is enabled",
 )
 async def enable_destination(operator: Operator, request: DestinationName) -> None:
-    """Enable a destination and send its paused deliveries. This has no effect on an enabled destination."""
+    """Enable a disabled destination, so that its deliveries are sent. A receiver's `Retry-After` still applies."""
     row = await _find(operator, request, lock=True)
     if row.disabled_reason == "retired":
         raise AdminError(
@@ -504,7 +504,7 @@ async def enable_destination(operator: Operator, request: DestinationName) -> No
             f"device {request.destination!r} is retired: enrol a new device, and delete this destination",
         )
     if await enable(operator.connection, operator.tenant, row.stream):
-        await resume(operator.connection, operator.tenant, [row.stream])
+        await resume(operator.connection, operator.tenant, [row.stream], keeps_stored_pause=True)
         await _audit(operator, "destination.enable", request)
 
 

@@ -273,7 +273,7 @@ class Pusher:
         # A receiver may drop a repeated id, so a batch that has changed its size must get another id.
         webhook_id = uuid5(lease.batch, f"{items[0].position}-{items[-1].position}")
         request = PushRequest(webhook_id, *feed, name, lease.url, body, target.secrets, lease.failures + 1, media_type)
-        return await request.sign(time.time())
+        return await structs.replace(request, is_webhook=True).sign(time.time())
 
     async def _send(self, lease: WebhookLease, request: PushRequest, commits: list[str | None]) -> AttemptResult:
         with tracing.span("webhook", "CLIENT", commits):
@@ -324,11 +324,13 @@ def choose(
     return list(active.values())[len(running) :]
 
 
-# A seek replaces the cursor's token, which ends the backoff but not the lease. A claim in the future means that the
-# database's clock was set back. No setting or receiver can make a lease or a retry wait for more than an hour.
+# A seek replaces the cursor's token, which ends the backoff, but neither the lease nor the wait after a 429.
+# A claim in the future means that the database's clock was set back. No setting or receiver can make a lease or a retry
+# wait for more than an hour.
 IS_DUE: LiteralString = """
 c.position < f.head AND (
-    (w.leased_until > now()) IS NOT TRUE AND (w.retry_at > now() AND c.reader = w.token) IS NOT TRUE
+    (w.leased_until > now()) IS NOT TRUE
+    AND (w.retry_at > now() AND (c.reader = w.token OR w.last_code = 'status_429')) IS NOT TRUE
     OR w.claimed_at > clock_timestamp() + interval '1 minute'
     OR greatest(w.leased_until, w.retry_at) > clock_timestamp() + interval '61 minutes'
 )

@@ -454,3 +454,13 @@ async def test_logs_have_no_url_or_response(caplog: pytest.LogCaptureFixture, mo
     assert "127.0.0.1" in str((await push("http://hush.example/", allowed=())).advice)
     assert [call.args for call in log.mock_calls] == [("attempt_failed",)] * 4
     assert "hush" not in caplog.text + str(log.mock_calls) + repr(to("https://hush.example/", body=b"hush"))
+
+
+async def test_a_frozen_process_does_not_blame_the_receiver(monkeypatch: pytest.MonkeyPatch):
+    async def freeze(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        clock.advance(60)
+        await hang(reader, writer)
+
+    clock = LoopClock(monkeypatch)
+    result = await attempt(freeze)
+    assert (result.code, "process was frozen" in str(result.advice)) == (Code.SEND_TIMEOUT, True)

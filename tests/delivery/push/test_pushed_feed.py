@@ -559,3 +559,21 @@ async def test_deleting_a_subscription_leaves_no_secret_that_is_being_created(
         await (project.run(webhooks.rotate_webhook_secret) if has_webhook else project.create(receiver))
         await deleting[0]
         assert owner.execute("SELECT FROM destination_secrets").rowcount == 0
+
+
+@pytest.mark.parametrize(("status", "pushes"), [(500, 1), (429, 0)])
+async def test_a_seek_ends_the_backoff_but_not_the_wait_for_a_rate_limit(project: Project, status: int, pushes: int):
+    async with receiving(response(status, "Retry-After: 1800")) as receiver:
+        await project.create(receiver)
+        await project.pusher.once()
+        await project.run(subscriptions.seek_subscription, position=1)
+        assert await project.pusher.once() == pushes
+
+
+async def test_the_log_advises_the_command_for_a_webhook(project: Project):
+    async with receiving(response(301)) as receiver:
+        await project.create(receiver)
+        with capture_logs() as logged:
+            await project.pusher.once()
+    [line] = [line for line in logged if line["event"] == "attempt_failed"]
+    assert (line["subscription"], "`postseal webhook change`" in line["advice"]) == ("billing", True)

@@ -154,12 +154,14 @@ async def test_setting_the_same_url_stops_at_a_pause_that_begins_between_its_bat
     assert sql(access, "SELECT paused_until IS NOT NULL FROM destination_health") == [(True,)]
 
 
-async def test_enabling_a_disabled_destination_ends_the_pause(access: Access, database: Database, operator: Operator):
+async def test_enabling_a_destination_keeps_the_receivers_pause(access: Access, database: Database, operator: Operator):
+    """An operator who cancelled the backlog of a throttling receiver overrode its Retry-After."""
     make_destination(access, queued=1)
     await run_batch(batch_worker(database, answering(THROTTLED)))
     sql(access, "UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator'")
     await enable_destination(operator, DestinationName("apollo", "erp"))
-    assert sql(access, "SELECT paused_until, resumes FROM destination_health") == [(None, 1)]
+    assert sql(access, "SELECT paused_until > now(), resumes FROM destination_health") == [(True, 1)]
+    assert await batch_worker(database, answering(AttemptResult())).run_once() is None
 
 
 async def test_a_url_change_between_claim_and_push_leaves_no_pause(

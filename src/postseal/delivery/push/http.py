@@ -47,6 +47,7 @@ from postseal.logs import Throttle, log_error
 from postseal.process import OUT_OF_RESOURCES
 from postseal.rules.delivery import AttemptResult, Code, advise
 from postseal.settings import Settings, read_networks
+from postseal.tasks import FROZEN, FROZEN_ADVICE, was_frozen_at
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
 MAX_RETRY_AFTER_S = 604_800.0
@@ -90,6 +91,7 @@ class PushRequest(Struct, frozen=True):
     """The webhook headers, once the request is signed."""
     is_test: bool = False
     """A test has no retries, so the sender itself moves on to the host's other addresses."""
+    is_webhook: bool = False
 
     async def sign(self, now_s: float) -> Self:
         """Return the request with a recent `signature`. Signing can wait for the tenant's share of the event loop.
@@ -188,7 +190,10 @@ class HttpSender:
         # A test shows the general advice itself, and a rate limit is no fault.
         advice = result.advice or (None if request.is_test or result.throttled else advise(result.code, result.status))
         if advice and self._log_throttle.admit(tenant=request.tenant, why=advice):
-            names = {"tenant": request.tenant, "project": request.project, "destination": request.destination}
+            names = {"tenant": request.tenant, "project": request.project}
+            names["subscription" if request.is_webhook else "destination"] = request.destination
+            if request.is_webhook:
+                advice = re.sub("postseal destination (change|rotate-secret)", r"postseal webhook \1", advice)
             _log.warning("attempt_failed", **names, code=result.code, advice=advice)
 
     async def _test(self, attempt: _Attempt) -> AttemptResult:
@@ -206,9 +211,9 @@ class HttpSender:
         return result
 
     async def _attempt(self, attempt: _Attempt) -> AttemptResult:
-        request, has_route = attempt.request, False
+        request, has_route, limit = attempt.request, False, asyncio.timeout(self._timeout_s)
         try:
-            async with asyncio.timeout(self._timeout_s) as limit:
+            async with limit:
                 *others, last = await self._list_origins(attempt, limit)
                 for attempt.origin in others:
                     try:
@@ -220,6 +225,7 @@ class HttpSender:
                 return await self._exchange(attempt, limit)
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             self._record(attempt, None)
+            was_frozen = limit.expired() and was_frozen_at(limit.when())
             if await self.pool.is_proxy_silent(error, attempt.peers.proxy):
                 return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=connections.PROXY_SILENT)
             if isinstance(error, connections.ProxyHasNoRoute) and has_route:  # An earlier address had the real fault.
@@ -231,6 +237,8 @@ class HttpSender:
             classify = partial(classify_error, connected=attempt.is_connected, sent=attempt.is_sent)
             result = classify((isinstance(error, NoResponse) and error.alert) or error, request.tenant)
             error.__traceback__ = None  # A reference cycle through this frame would keep the request's body.
+            if was_frozen:
+                return replace(result, advice=f"the request timed out because {FROZEN}: {FROZEN_ADVICE}")
             return result
 
     async def _list_origins(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[Origin]:
