@@ -207,3 +207,17 @@ def test_a_manual_sweep_is_audited_with_the_user_of_sudo(on_database: Cli, monke
     on_database("sweep", "--once")
     [event] = json.loads(on_database("audit", "list", "--action", "sweep.start", "--json").out)["items"]
     assert event["account"].endswith("/sudo:ada")
+
+
+def test_a_tenant_is_not_deleted_in_the_grace_period(
+    on_database: Cli, access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A job that retried a refused deletion succeeded once a failover had lost the legal hold."""
+    add_expired(access, device, 3)
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO timelines (timeline, server) VALUES (2, 'the old primary')")
+    delete = ("tenant", "delete", "acme", "--reason", "left", "--yes")
+    assert "may have lost a legal hold" in on_database(*delete).why
+    assert count_payloads(access) == 3
+    monkeypatch.setenv("POSTSEAL_SWEEP_GRACE_HOURS", "0")
+    assert (on_database(*delete).code, count_payloads(access)) == (0, 0)

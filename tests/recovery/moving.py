@@ -86,4 +86,4 @@ async def run_command(access: Access, verb: str, *options: str) -> subprocess.Co
 async def delete(access: Access, *, is_forced: bool = False) -> None:
     """Delete acme."""
     async with open_cell(access, "acme") as cell:
-        await fences.delete_tenant(cell, "os:ada", "contract ended", is_forced=is_forced)
+        await fences.delete_tenant(cell, "os:ada", "contract ended", grace_hours=0, is_forced=is_forced)

@@ -137,7 +137,7 @@ async def test_a_deletion_does_not_advise_to_drop_a_namesake(access: Access, app
         dropped.allow()
         create_namesake(dropped, access)
         async with open_cell(access, "acme") as cell:
-            assert await delete_tenant(cell, "os:ada", "contract ended") == [application.login]
+            assert await delete_tenant(cell, "os:ada", "contract ended", grace_hours=0) == [application.login]
 
 
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
@@ -217,7 +217,7 @@ async def test_a_move_and_a_deletion_wait_for_the_intent_of_a_role_that_now_serv
                 await Cells(access, target, Settings()).move()
             async with open_cell(access, "acme") as cell:
                 with pytest.raises(AdminError, match=blocker):
-                    await delete_tenant(cell, "os:ada", "contract ended")
+                    await delete_tenant(cell, "os:ada", "contract ended", grace_hours=0)
         finally:
             execute(access, f'DROP ROLE "{renamed.login}"')
 

@@ -166,7 +166,12 @@ def delete_tenant(
             if fence and not fence.is_deletion:
                 say(f"Cell {fence.peer} may have the tenant's data, because of a move. Nothing is deleted there.")
             return await fences.delete_tenant(
-                cell, session.account, reason, is_forced=force, is_held_elsewhere=held_elsewhere
+                cell,
+                session.account,
+                reason,
+                grace_hours=session.settings.sweep_grace_hours,
+                is_forced=force,
+                is_held_elsewhere=held_elsewhere,
             )
 
     try:

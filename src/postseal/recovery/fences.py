@@ -15,6 +15,7 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from postseal.database.access import Access
+from postseal.delivery.sweep import explain_suspension
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
 from postseal.recovery.cells import Cell, conflict, open_cell
@@ -127,11 +128,12 @@ async def resume(source: Cell, account: str) -> None:
 
 
 async def delete_tenant(
-    cell: Cell, account: str, reason: str, *, is_forced: bool = False, is_held_elsewhere: bool = False
+    cell: Cell, account: str, reason: str, *, grace_hours: int, is_forced: bool = False, is_held_elsewhere: bool = False
 ) -> list[str]:
     """Pause a tenant and delete its rows in one cell. Returns its logins. After any error or crash, run it again.
 
     Raises AdminError if the tenant has a legal hold, or is in an unfinished move and the deletion is not forced.
+    For `grace_hours` after a failover or a restore, it deletes only a copy in a move, because a hold may be lost.
     `is_held_elsewhere` overrides the holds of a copy in a move, because these cannot be released.
     """
     deleting, deleted = Fence("deleting", None, None), Fence("deleted", None, None)
@@ -152,7 +154,10 @@ async def delete_tenant(
     await find_tenant(cell)
     await list_tables(cell)  # Refuse a table of another role before the pause.
     await refuse_legal_hold()
-    if (fence := await read_fence(cell)) is None:
+    fence = await read_fence(cell)
+    if fence in (None, deleting) and (suspension := await explain_suspension(cell.connection, grace_hours)):
+        raise conflict(f"Nothing was deleted. {suspension}")
+    if fence is None:
         async with cell.transaction():
             await set_fence(cell, account, deleting, reason=reason)
     elif not (is_forced or fence.is_deletion) and (fence.state != "moved" or await cell.query(HAS_DATA)):
