@@ -761,7 +761,7 @@ def test_the_download_of_a_large_command_delays_no_other_project(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
     """On a slow link, all projects waited for the claim's response."""
-    for name, value in {"SHARED_BYTES": 100, "DOWNLOAD_POLL_S": 0, "BUSY_POLL_S": 0.05, "SHARED_WAIT_S": 1}.items():
+    for name, value in {"MAX_CLAIM_BYTES": 100, "DOWNLOAD_POLL_S": 0, "BUSY_POLL_S": 0.05, "SHARED_WAIT_S": 1}.items():
         monkeypatch.setattr(receive, name, value)
     monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 600)
     plane.enrol(home := tmp_path / "slow", "slow", "apollo", "zeus")
@@ -787,3 +787,59 @@ def test_the_download_of_a_large_command_delays_no_other_project(
                 may_end.set()
             until(lambda: plane.states("slow") == ["delivered"] * 2)
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2
+
+
+@pytest.mark.parametrize("projects", [("apollo",), ("apollo", "zeus")])
+def test_a_stop_during_a_download_releases_the_command(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, projects: tuple[str, ...]
+):
+    """The command lost an attempt, and blocked its project until the lease ended."""
+    monkeypatch.setattr(receive, "MAX_CLAIM_BYTES", 100)
+    monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", 0)
+    plane.enrol(home := tmp_path / "slow", "slow", *projects)
+    device, is_downloading, may_end = opened(home), threading.Event(), threading.Event()
+
+    def stall(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if b'"envelope"' in response:
+            is_downloading.set()
+            may_end.wait(WAIT_LIMIT_S)
+        return response
+
+    plane.deliver("slow", project="apollo")
+    with listening(between(plane.url, stall)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(print):
+            until(is_downloading.is_set)
+        may_end.set()
+    assert plane.query("SELECT stage, attempt_limit FROM queue WHERE tenant = %s") == [("fresh", 9)]
+    assert "interrupted" in [each.code for each in device.status().conditions]
+
+
+def test_a_short_block_waits_for_a_large_command_although_another_has_run(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """Each run handled a small command of another project, and abandoned the download."""
+    monkeypatch.setattr(receive, "MAX_CLAIM_BYTES", 100)
+    monkeypatch.setattr(receive, "DOWNLOAD_POLL_S", 0)
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
+    plane.enrol(home := tmp_path / "slow", "slow", "apollo", "zeus")
+    device, is_downloading, handled = opened(home), threading.Event(), list[str]()
+
+    def stall_apollo(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if b'"envelope"' in response and b"apollo" in response:
+            is_downloading.set()
+            until(lambda: device._store.is_stopping)
+        return response
+
+    plane.deliver("slow", project="apollo")
+    with listening(between(plane.url, stall_apollo)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(lambda command: handled.append(command.project)):
+            until(is_downloading.is_set)
+            plane.deliver("slow", project="zeus")
+            until(lambda: handled == ["zeus"])
+    assert handled == ["zeus", "apollo"]

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
 from posting import DELIVERIES, JSON, Publisher, delivery, new_publisher, signing_site
@@ -528,9 +528,35 @@ def test_a_key_revoked_during_a_claim_gets_nothing(puller: Puller) -> None:
         assert left.fetchall() == [(None, 100)]
 
 
-@pytest.mark.parametrize(("max_bytes", "has_token", "items"), [(100, True, 0), (10_000, True, 2), (100, False, 2)])
-def test_a_claim_omits_leases_beyond_max_bytes(puller: Puller, max_bytes: int, has_token: bool, items: int) -> None:
+@pytest.mark.parametrize(
+    ("max_bytes", "omit_large", "counts"), [(100, False, (1, 0, 1)), (100, True, (0, 1, 1)), (10_000, True, (2, 0, 0))]
+)
+def test_max_bytes_limits_a_claim(puller: Puller, max_bytes: int, omit_large: bool, counts: tuple[int, ...]) -> None:
     puller.enqueue(2)
-    claimed = puller.ask(CLAIM, {"maxBytes": max_bytes} | ({"token": str(uuid4())} if has_token else {})).document
-    assert (len(claimed["items"]), len(claimed.get("omitted", []))) == (items, 2 - items)
-    assert puller.claim() == []
+    claimed = puller.ask(CLAIM, {"maxBytes": max_bytes, "omitLarge": omit_large, "token": str(uuid4())}).document
+    assert (len(claimed["items"]), len(claimed.get("omitted", [])), len(puller.claim())) == counts
+
+
+@pytest.mark.parametrize(
+    "claim",
+    [{"release": True}, {"omitLarge": True}, {"release": True, "renew": True, "token": str(UUID(int=1, version=4))}],
+)
+def test_a_claim_with_conflicting_members_is_refused(puller: Puller, claim: dict[str, object]) -> None:
+    assert puller.ask(CLAIM, claim).reason == "request_invalid"
+
+
+def test_a_release_refunds_only_the_selected_leases_of_its_device(puller: Puller) -> None:
+    def count_leased() -> int:
+        return len(puller.ask(CLAIM, {"only": [], "token": token}).document.get("omitted", []))
+
+    puller.enqueue()
+    release = {"token": (token := str(uuid4())), "release": True}
+    [item] = puller.ask(CLAIM, {"token": token}).document["items"]
+    assert new_puller(puller.publisher, "device-02").ask(CLAIM, release).status == 200
+    assert puller.ask(CLAIM, release | {"only": ["zeus"]}).status == 200
+    assert count_leased() == 1
+    assert puller.ask(CLAIM, release).document["items"] == []
+    assert count_leased() == 0
+    with as_owner(puller.publisher.site.access) as owner:
+        owner.execute("UPDATE queue SET due_at = now() WHERE tenant = %s", [puller.publisher.tenant])
+    assert [each["attemptLimit"] for each in puller.claim()] == [item["attemptLimit"] + 1]

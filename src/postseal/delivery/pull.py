@@ -270,17 +270,19 @@ class PullQueue:
         number: ClaimNumber,
         *,
         limit: int = MAX_CLAIMED,
+        max_bytes: int = MAX_INTEGER,
         wait_s: float = 0.0,
         skip: Collection[str] = (),
         token: UUID | None = None,
     ) -> list[Lease]:
         """Lease up to `limit` deliveries outside the projects in `skip`, waiting up to `wait_s`.
 
+        The claim ends with the delivery whose payload brings the total to `max_bytes` or more.
         Raises RateLimited. After a newer claim, raises ClaimRepeated instead of leasing: the device no longer waits.
         """
         self._take_permit(caller)
         deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)
-        lease = partial(self._claim_once, number, limit=limit, token=token)
+        lease = partial(self._claim_once, number, limit=limit, max_bytes=max_bytes, token=token)
         skip = set(skip)
         if wait_s <= 0:
             return await self._claim(caller, skip, deadline_s, lease)
@@ -385,11 +387,13 @@ class PullQueue:
                 # The stream ids are cached, and a restore can give them to another device.
                 return [lease for lease in claimed.leases if lease.destination == caller.device]
 
-    async def _claim_once(self, number: ClaimNumber, streams: Sequence[int], limit: int, token: UUID | None) -> Claimed:
+    async def _claim_once(
+        self, number: ClaimNumber, streams: Sequence[int], limit: int, max_bytes: int, token: UUID | None
+    ) -> Claimed:
         """Split `limit` between first attempts and retries, then give the unused part to either."""
         tenant = number.tenant
         fresh = (limit + 1) // 2 if limit > 1 else _random.randint(0, 1)
-        claim = partial(queue.claim, mode="pull", lease_s=self._lease_s, token=token)
+        claim = partial(queue.claim, mode="pull", lease_s=self._lease_s, max_bytes=max_bytes, token=token)
 
         async def lease(connection: Connection) -> Claimed:
             limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]

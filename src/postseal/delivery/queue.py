@@ -22,6 +22,7 @@ The statements are therefore written so that only one plan is possible, which th
 * Lookups in a table with several unique indexes use `c BETWEEN x AND x ORDER BY c LIMIT 1` to select the right index.
 """
 
+import sys
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -288,6 +289,7 @@ async def claim(
     mode: Mode,
     lease_s: float,
     total: int = MAX_CLAIMED,
+    max_bytes: int = sys.maxsize,
     used_bytes: int = 0,
     commit: bool = False,
     token: UUID | None = None,
@@ -296,7 +298,7 @@ async def claim(
 
     Skips locked rows, and destinations that are disabled or paused. Runs in the caller's transaction, or with `commit`
     in its own. Raises Unavailable if that commit is uncertain; nothing may be sent then.
-    `used_bytes` of CLAIM_BYTES went to an earlier part of the same claim.
+    `max_bytes` can lower CLAIM_BYTES. `used_bytes` of that limit went to an earlier part of the same claim.
     """
     token = token or uuid4()
     ranges = [
@@ -312,7 +314,7 @@ async def claim(
         "max_rows": arrays.int8s([count for _, _, count, _ in ranges]),
         "from_us": arrays.int8s([from_us for _, _, _, from_us in ranges]),
         "total": arrays.int8(total),
-        "max_bytes": arrays.int8(CLAIM_BYTES[mode] - used_bytes),
+        "max_bytes": arrays.int8(min(CLAIM_BYTES[mode], max_bytes) - used_bytes),
         "lease": arrays.interval(timedelta(seconds=lease_s)),
         "token": arrays.uuid(token.bytes),
     }

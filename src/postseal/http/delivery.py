@@ -458,9 +458,15 @@ class Claim(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     only: Annotated[tuple[Id, ...], Meta(description="Skip all other projects.")] | UnsetType = UNSET
     token: Annotated[Uuid, Meta(description="A random token. Reusing it returns the same leases.")] | UnsetType = UNSET
     renew: Annotated[bool, Meta(description="Renew the leases with this token, and claim nothing.")] = False
-    max_bytes: Annotated[
-        int, Meta(ge=0, le=MAX_INTEGER, description="With `token`: if the payloads are larger in total, omit them all.")
-    ] = MAX_INTEGER
+    release: Annotated[bool, Meta(description="Release the leases with this token, and claim nothing.")] = False
+    max_bytes: Annotated[int, Meta(ge=1, le=MAX_INTEGER, description="Stop at this many payload bytes.")] = MAX_INTEGER
+    omit_large: Annotated[bool, Meta(description="Omit all envelopes if a payload exceeds `maxBytes`.")] = False
+
+    def __post_init__(self) -> None:
+        if (self.release or self.omit_large) and self.token is UNSET:
+            raise ValueError("release and omitLarge need a token")
+        if self.release and self.renew:
+            raise ValueError("release and renew exclude each other")
 
 
 class ClaimedDelivery(Struct, frozen=True, rename="camel"):
@@ -483,7 +489,7 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
 class OmittedDelivery(Struct, frozen=True):
     """A delivery that is leased with the claim's token, but whose envelope is not returned.
 
-    The claim either renewed the lease, or excluded the delivery with `skip`, `only`, `limit` or `maxBytes`.
+    The claim either renewed the lease, or excluded the delivery with `skip`, `only`, `limit` or `omitLarge`.
     """
 
     delivery: str
@@ -595,8 +601,15 @@ class PullEndpoints:
             return ClaimedDeliveries(
                 [], self._lease_s, destinations.disabled, [OmittedDelivery(*row) for row in renewed]
             )
+        if token and claim.release:
+            leases = [lease for lease, _ in await self._queue.find_leases(caller, token)]
+            self._authenticator.charge_caller(caller, sum(len(each.payload) for each in leases) // BYTES_PER_PERMIT)
+            await self._queue.release(caller.tenant, [lease for lease in leases if lease.project not in skip])
+            return ClaimedDeliveries([], self._lease_s, destinations.disabled)
         self._authenticator.charge_caller(caller, len(caller.projects - skip) // ROWS_PER_PERMIT)
-        leases = await self._queue.claim(caller, number, limit=claim.limit, wait_s=claim.wait, skip=skip, token=token)
+        leases = await self._queue.claim(
+            caller, number, limit=claim.limit, max_bytes=claim.max_bytes, wait_s=claim.wait, skip=skip, token=token
+        )
         if claim.wait:  # The destinations, the credential and the key may have changed during the wait.
             try:
                 destinations = await self._queue.find_destinations(caller)
@@ -607,7 +620,7 @@ class PullEndpoints:
                 raise
         if token and claim.only == ():
             return describe(await self._queue.find_leases(caller, token))
-        if token and sum(len(each.payload) for each in leases) > claim.max_bytes:
+        if claim.omit_large and any(len(each.payload) > claim.max_bytes for each in leases):
             skip.update(caller.projects)
             return describe([(lease, self._lease_s) for lease in leases])
         items = [_describe_lease(lease, self._lease_s) for lease in leases]

@@ -13,8 +13,9 @@ A lease that the device never settles costs its command an attempt. These rules 
    or a rate limit delays its download, and each later try starts with a renewal.
 7. A gateway's 429 or 503 may be about one command. If claims work, the device abandons the lease PATIENCE_S
    after it ends.
-8. With `maxBytes`, the service leases large commands but omits them. They are downloaded like those of a lost claim,
-   so a slow link delays only their own project.
+8. With `omitLarge`, the service leases a large command but omits it. It is downloaded like those of a lost claim,
+   so a slow link delays only its own project.
+9. A connected device that stops releases the commands that it has not received.
 
 Only the receiver's main thread claims and renews. Any thread may download.
 """
@@ -168,7 +169,7 @@ class Claims:
         self._is_poll_open = False  # Whether a long poll may still wait at the service.
 
     def claim(self, selection: Mapping[str, object], wait_s: int) -> Claim | None:
-        """Claim with the `skip`, `only` or `maxBytes` in `selection`. Return None for a repeat or omitted commands."""
+        """Claim with the members in `selection`, such as `skip`. Return None for a repeat or omitted commands."""
         request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
         try:
             self.poll_ends_s, self._is_poll_open = started_s + wait_s, wait_s > 0
@@ -215,10 +216,25 @@ class Claims:
         """Try to supersede an abandoned long poll. A gateway may keep it open, and its leases would then be lost."""
         if not self._is_poll_open:
             return
+        self._post_briefly({"only": []})
+
+    def release_missing(self) -> None:
+        """Try to release the commands of a lost claim and of unfinished downloads, so that they keep their attempts."""
+        if self.lost and self._post_briefly({"token": self.lost.request["token"], "release": True}):
+            self.lost = None
+        for project, download in self.downloads.copy().items():
+            if not self._post_briefly({"token": download.claim.request["token"], "release": True, "only": [project]}):
+                return
+            self.downloads.pop(project, None)
+
+    def _post_briefly(self, request: dict[str, object]) -> bool:
+        """Send a claim that leases nothing, and supersedes any long poll. Return whether it has worked in time."""
         self._number, self._is_poll_open = self._number + 1, False
         with suppress(DeviceError, IdentityChanged), closing(HttpClient(self._http.session)) as http:
             http.may_repeat = False
-            call_within(STOP_WAIT_S, partial(http.post, CLAIM_PATH, {"number": self._number, "only": []}))
+            call_within(STOP_WAIT_S, partial(http.post, CLAIM_PATH, request | {"number": self._number})).read(Claim)
+            return True
+        return False
 
     def download_elsewhere(self) -> None:
         """Treat the latest claim as lost, and leave the address, whose gateway may have damaged the commands."""

@@ -46,6 +46,7 @@ from postseal.device.system import is_interruption, start_timer, uptime_s
 from postseal.errors import RETRIES, DeviceError, Reason, RequestLost, Unreachable
 
 MAX_CLAIM_SIZE: Final = 20
+MAX_CLAIM_BYTES: Final = 16_384  # Of a connected device. No command starts before the whole response has arrived.
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
@@ -57,7 +58,6 @@ DOWNLOAD_POLL_S: Final = 5.0  # The time between claims during a download, which
 FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of its results.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
-SHARED_BYTES: Final = 10_000  # All projects wait for its response too, so larger commands get downloads of their own.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
@@ -79,6 +79,7 @@ class _Call(Handling):
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
+    omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     # The lambda looks up the class late, because gevent may replace it after this import.
@@ -112,6 +113,11 @@ class Receiver:
     def is_handling(self) -> bool:
         """Whether a handler is running."""
         return bool(self._watcher.running)
+
+    @property
+    def is_downloading(self) -> bool:
+        """Whether commands that a claim has omitted are still to start."""
+        return bool(self._call.omitted)
 
     @property
     def is_awaiting_response(self) -> bool:
@@ -230,6 +236,8 @@ class Receiver:
                 call.thread_id = None
                 if not is_interrupted:
                     self._settlements.save()
+            if in_threads and stop.is_set():
+                self._claims.release_missing()
             if is_interrupted or stop.is_set():
                 self._claims.end_long_poll()
         if error := next(iter(call.errors.values()), None):
@@ -243,6 +251,8 @@ class Receiver:
             with suppress(Empty):
                 project, downloaded = self._call.ended.get(timeout=max(pause_s, least_s))
                 del busy[project]
+                if not downloaded:
+                    self._call.omitted.discard(project)
             if not downloaded and not (busy and self._call.ended.empty()):
                 continue  # One claim serves all projects that have finished. On a slow link, each claim takes long.
             try:
@@ -364,9 +374,11 @@ class Receiver:
         if len(skipped) > MAX_NAMED_PROJECTS:
             others = [stream.project for stream in streams if stream.project not in skipped]
             selection = dict[str, object](only=random.sample(others, min(len(others), MAX_NAMED_PROJECTS)))
+        if call.has_threads:
+            selection["maxBytes"] = MAX_CLAIM_BYTES
         try:
             if call.has_threads and len(streams) > 1:
-                wait_s, selection["maxBytes"] = min(wait_s, SHARED_WAIT_S), SHARED_BYTES
+                wait_s, selection["omitLarge"] = min(wait_s, SHARED_WAIT_S), True
                 self._http.max_timeout_s = SHARED_TIMEOUT_S + 2 * self._http.latency_s
             claim = self._claims.claim(selection, wait_s)
         finally:
@@ -470,6 +482,8 @@ class Receiver:
         # A project that failed before goes last, because its request may take until the other leases end.
         for project in sorted(downloads, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
             if self._call.has_threads:
+                if downloads[project].claim.is_harmless:
+                    self._call.omitted.add(project)
                 self._start_thread(project, partial(self._download_on_own_connection, downloads[project]))
             elif claim := self._download(downloads[project], self._http):
                 self._handle_claim(claim)
@@ -561,7 +575,9 @@ class Receiver:
             nonlocal has_started
             for index, lease in enumerate(leases):
                 try:
-                    verdict = "release" if self._must_release() else self._dispatcher.dispatch(self._call, lease)
+                    must_release = self._must_release()
+                    self._call.omitted.discard(lease.delivery.project)  # A block that ends may set `stop` from here on.
+                    verdict = "release" if must_release else self._dispatcher.dispatch(self._call, lease)
                     settlements.append(lease.make_settlement(verdict))
                 except Unreachable:  # A failed request for the key set must cost the commands no attempt.
                     settlements += [each.make_settlement("release") for each in leases[index:]]
