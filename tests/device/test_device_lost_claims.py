@@ -757,13 +757,20 @@ def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(
         until(lambda: plane.states("sensor") == ["delivered"])
 
 
+def keep_claims_small(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every command count as large."""
+    monkeypatch.setattr(claims, "MIN_CLAIM_BYTES", 100)
+    monkeypatch.setattr(claims, "MAX_CLAIM_BYTES", 100)
+
+
 def test_the_download_of_a_large_command_delays_no_other_project(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
     """On a slow link, all projects waited for the claim's response."""
-    for name, value in {"MAX_CLAIM_BYTES": 100, "DOWNLOAD_POLL_S": 0, "BUSY_POLL_S": 0.05, "SHARED_WAIT_S": 1}.items():
+    for name, value in {"DOWNLOAD_POLL_S": 0, "BUSY_POLL_S": 0.05, "SHARED_WAIT_S": 1}.items():
         monkeypatch.setattr(receive, name, value)
     monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 600)
+    keep_claims_small(monkeypatch)
     plane.enrol(home := tmp_path / "slow", "slow", "apollo", "zeus")
     device, is_downloading, may_end, handled = opened(home), threading.Event(), threading.Event(), list[str]()
 
@@ -794,7 +801,7 @@ def test_a_stop_during_a_download_releases_the_command(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, projects: tuple[str, ...]
 ):
     """The command lost an attempt, and blocked its project until the lease ended."""
-    monkeypatch.setattr(receive, "MAX_CLAIM_BYTES", 100)
+    keep_claims_small(monkeypatch)
     monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", 0)
@@ -813,6 +820,7 @@ def test_a_stop_during_a_download_releases_the_command(
         set_url(device, f"http://127.0.0.1:{port}")
         with device.connected(print):
             until(is_downloading.is_set)
+            plane.make_due()  # A slow download can outlast its lease.
         may_end.set()
     assert plane.query("SELECT stage, attempt_limit FROM queue WHERE tenant = %s") == [("fresh", 9)]
     assert "interrupted" in [each.code for each in device.status().conditions]
@@ -822,7 +830,7 @@ def test_a_short_block_waits_for_a_large_command_although_another_has_run(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
     """Each run handled a small command of another project, and abandoned the download."""
-    monkeypatch.setattr(receive, "MAX_CLAIM_BYTES", 100)
+    keep_claims_small(monkeypatch)
     monkeypatch.setattr(receive, "DOWNLOAD_POLL_S", 0)
     monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
     plane.enrol(home := tmp_path / "slow", "slow", "apollo", "zeus")
@@ -832,7 +840,8 @@ def test_a_short_block_waits_for_a_large_command_although_another_has_run(
         response = forward(plane.url, request)
         if b'"envelope"' in response and b"apollo" in response:
             is_downloading.set()
-            until(lambda: device._store.is_stopping)
+            until(lambda: not device._workers.receiver._call.may_claim)
+            plane.deliver("slow", project="zeus")  # The block has ended, so this command must not start.
         return response
 
     plane.deliver("slow", project="apollo")
@@ -843,3 +852,26 @@ def test_a_short_block_waits_for_a_large_command_although_another_has_run(
             plane.deliver("slow", project="zeus")
             until(lambda: handled == ["zeus"])
     assert handled == ["zeus", "apollo"]
+
+
+@pytest.mark.parametrize(("transfer_s", "grows"), [(600.0, True), (1e-9, False)])
+def test_claims_carry_more_bytes_during_a_backlog_only_on_a_fast_link(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, transfer_s: float, grows: bool
+):
+    monkeypatch.setattr(claims, "MIN_CLAIM_BYTES", 100)
+    monkeypatch.setattr(claims, "TRANSFER_S", transfer_s)
+    plane.enrol(home := tmp_path / "busy", "busy", "apollo")
+    plane.query("UPDATE destinations SET unordered = true WHERE tenant = %s")
+    plane.deliver("busy", 6)
+    device, counts = opened(home), list[int]()
+
+    def count(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        counts.append(response.count(b'"envelope"'))
+        return response
+
+    with listening(between(plane.url, count)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(print):
+            until(lambda: plane.states("busy") == ["delivered"] * 6)
+    assert (max(counts) > 1) == grows

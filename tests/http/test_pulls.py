@@ -560,3 +560,11 @@ def test_a_release_refunds_only_the_selected_leases_of_its_device(puller: Puller
     with as_owner(puller.publisher.site.access) as owner:
         owner.execute("UPDATE queue SET due_at = now() WHERE tenant = %s", [puller.publisher.tenant])
     assert [each["attemptLimit"] for each in puller.claim()] == [item["attemptLimit"] + 1]
+
+
+def test_new_deliveries_that_fill_max_bytes_do_not_starve_a_retry(puller: Puller) -> None:
+    with as_owner(puller.publisher.site.access) as owner:
+        *_, retried = puller.enqueue(41)
+        owner.execute("UPDATE queue SET stage = 'retry' WHERE tenant = %s AND sequence = 41", [puller.publisher.tenant])
+    claims = (puller.ask(CLAIM, {"maxBytes": 1}).document["items"] for _ in range(40))
+    assert any(item["delivery"] == retried for [item] in claims)

@@ -393,10 +393,13 @@ class PullQueue:
         """Split `limit` between first attempts and retries, then give the unused part to either."""
         tenant = number.tenant
         fresh = (limit + 1) // 2 if limit > 1 else _random.randint(0, 1)
+        parts = [(fresh, 0), (0, limit - fresh)]
+        if max_bytes < queue.CLAIM_BYTES["pull"]:  # The first part may use up all the bytes.
+            _random.shuffle(parts)
         claim = partial(queue.claim, mode="pull", lease_s=self._lease_s, max_bytes=max_bytes, token=token)
 
         async def lease(connection: Connection) -> Claimed:
-            limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]
+            limits = [ClaimLimit(stream, *part) for stream in streams for part in parts]
             claimed = await claim(connection, tenant, limits, total=limit)
             # Settling a delivery locks its health row. A second claim could then lock another health row out of order.
             may_deadlock = bool(claimed.ended) and len(streams) > 1

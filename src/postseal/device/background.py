@@ -136,7 +136,7 @@ class Background:
             return self._started_s + FIRST_CLAIM_WAIT_S if has_response and not has_raised else self._started_s
 
         thread, workers, until_s = self.receiver, self._workers, active_s + SHUTDOWN_GRACE_S
-        while thread and thread.is_alive() and (workers().receiver.is_downloading or not self.served.is_set()):
+        while thread and thread.is_alive() and (not self.served.is_set() or workers().receiver.finish_downloads()):
             thread.join(0.05)
             if time.monotonic() > max(until_s, limit_s()):
                 workers().receiver.report_interruption("a `connected()` block ended")

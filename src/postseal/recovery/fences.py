@@ -156,7 +156,7 @@ async def delete_tenant(
     await refuse_legal_hold()
     fence = await read_fence(cell)
     if fence in (None, deleting) and (suspension := await explain_suspension(cell.connection, grace_hours)):
-        raise conflict(f"Nothing was deleted. {suspension}")
+        raise conflict(f"Nothing was deleted{', and the tenant stays paused' if fence else ''}. {suspension}")
     if fence is None:
         async with cell.transaction():
             await set_fence(cell, account, deleting, reason=reason)

@@ -50,6 +50,9 @@ from postseal.errors import DeviceError, NotEnrolled, Reason, RequestLost, Unrea
 from postseal.wire.envelope import MAX_INTEGER
 
 FIRST_CLAIM_SIZE: Final = 1  # On a slow link, a time limit could end every run before a larger response arrives.
+MIN_CLAIM_BYTES: Final = 16_384
+MAX_CLAIM_BYTES: Final = 524_288
+TRANSFER_S: Final = 2.0  # How long a response should take. No command starts before the whole response has arrived.
 DOWNLOAD_TRIES: Final = 8
 CUT_DOWNLOAD_TRIES: Final = 3  # A single broken connection does not show that a firewall blocks the command.
 BRIEF_STATUSES: Final = (429, *range(500, 600))  # A gateway's rate limit or outage.
@@ -58,7 +61,7 @@ PATIENCE_S: Final = 600.0
 CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
-STOP_WAIT_S: Final = 1.0  # How long a receiver that stops waits for `end_long_poll`.
+STOP_WAIT_S: Final = 1.0  # How long a receiver that stops waits to end a long poll, or for each release.
 SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
 FIRST_SHORT_POLLS_S: Final = 15.0  # The same after a single incident, which may have been a failover.
 DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
@@ -155,6 +158,8 @@ class Claims:
         http.wait_share = 1 / 3  # A lost long poll ends within 40 s, well before its leases do.
         self.stop = threading.Event()  # Ends the waits of the current call.
         self.size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
+        self.max_bytes = MIN_CLAIM_BYTES  # Adapts to the link's speed during a backlog.
+        self._bytes_ceiling = MAX_CLAIM_BYTES  # Adapts to a link that breaks long responses.
         self.max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self.short_polls_until_s = -math.inf  # No long polls until then: a gateway may allow only one connection.
         self.lease_s = 60.0  # The service's lease duration.
@@ -206,11 +211,27 @@ class Claims:
         if claim.omitted:  # The commands are large, or a repeat has left out a project of the first request.
             self.lost = _SentClaim(request, started_s, is_harmless=True)
             return None
+        self._adapt_bytes(claim)
         self.max_wait_s, self.lease_s = min(self.max_wait_s + bool(wait_s), MAX_WAIT_S), claim.lease_s
         if wait_s and self._http.session.throttled_s > started_s:  # In a long outage, the claim would have failed too.
             has_recurred = started_s < self.short_polls_until_s + SHORT_POLLS_S
             self.short_polls_until_s = uptime_s() + (SHORT_POLLS_S if has_recurred else FIRST_SHORT_POLLS_S)
         return claim
+
+    def _adapt_bytes(self, claim: Claim) -> None:
+        """Set `max_bytes` to what the link carries in TRANSFER_S, but at most twice this response."""
+        if (received := sum(len(item.envelope) for item in claim.items)) >= MIN_CLAIM_BYTES:
+            growth = TRANSFER_S / max(uptime_s() - claim.sent_s, TRANSFER_S / 2)
+            self.max_bytes = max(MIN_CLAIM_BYTES, min(int(received * growth), self._bytes_ceiling))
+
+    def _shrink_bytes(self) -> None:
+        """Stay below a size whose download has failed. A failure at the minimum was caused by a single command."""
+        if self.max_bytes > MIN_CLAIM_BYTES:
+            self._bytes_ceiling, self.max_bytes = self.max_bytes // 2, MIN_CLAIM_BYTES
+
+    def on_idle(self) -> None:
+        """Forget the link's speed, which may change before the next backlog."""
+        self.max_bytes = MIN_CLAIM_BYTES
 
     def end_long_poll(self) -> None:
         """Try to supersede an abandoned long poll. A gateway may keep it open, and its leases would then be lost."""
@@ -232,8 +253,8 @@ class Claims:
         self._number, self._is_poll_open = self._number + 1, False
         with suppress(DeviceError, IdentityChanged), closing(HttpClient(self._http.session)) as http:
             http.may_repeat = False
-            call_within(STOP_WAIT_S, partial(http.post, CLAIM_PATH, request | {"number": self._number})).read(Claim)
-            return True
+            response = call_within(STOP_WAIT_S, partial(http.post, CLAIM_PATH, request | {"number": self._number}))
+            return not response.read(Claim).items  # With an outdated number, the service returns the leases instead.
         return False
 
     def download_elsewhere(self) -> None:
@@ -347,10 +368,12 @@ class Claims:
                     continue
                 if self.is_hopeless(error, download.ends_s) or (_is_blocked(error) and not self._is_service_down(http)):
                     del self.downloads[project]
+                    self._shrink_bytes()
                 raise
             finally:
                 http.upload_s = 0.0
             del self.downloads[project]
+            self._adapt_bytes(claim)
             return claim if claim.items else None
         return None
 

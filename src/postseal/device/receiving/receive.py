@@ -46,7 +46,6 @@ from postseal.device.system import is_interruption, start_timer, uptime_s
 from postseal.errors import RETRIES, DeviceError, Reason, RequestLost, Unreachable
 
 MAX_CLAIM_SIZE: Final = 20
-MAX_CLAIM_BYTES: Final = 16_384  # Of a connected device. No command starts before the whole response has arrived.
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
@@ -79,6 +78,7 @@ class _Call(Handling):
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
+    may_claim: bool = True
     omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
@@ -113,11 +113,6 @@ class Receiver:
     def is_handling(self) -> bool:
         """Whether a handler is running."""
         return bool(self._watcher.running)
-
-    @property
-    def is_downloading(self) -> bool:
-        """Whether commands that a claim has omitted are still to start."""
-        return bool(self._call.omitted)
 
     @property
     def is_awaiting_response(self) -> bool:
@@ -190,6 +185,11 @@ class Receiver:
         """
         self._left_to_application, self._claims.size = set(skip), 1
         return self.receive(None, wait_s=0, stop=stop).handled > 0
+
+    def finish_downloads(self) -> bool:
+        """Make no new claim in this call. Return whether commands that a claim has omitted are still to start."""
+        self._call.may_claim = False
+        return bool(self._call.omitted)
 
     def abort_downloads(self) -> None:
         """End the downloads in the projects' threads. The caller has set `stop`."""
@@ -287,7 +287,8 @@ class Receiver:
             if self._recover_claim():
                 repeats = 0
                 continue
-            if repeats > 1:  # A proxy repeats every claim. A single refusal may be due to another process's number.
+            # Two repeats mean that a proxy repeats every claim. A single one may be due to another process's number.
+            if repeats > 1 or not self._call.may_claim:
                 return
             address = self._http.session.last_response.address
             try:
@@ -375,7 +376,7 @@ class Receiver:
             others = [stream.project for stream in streams if stream.project not in skipped]
             selection = dict[str, object](only=random.sample(others, min(len(others), MAX_NAMED_PROJECTS)))
         if call.has_threads:
-            selection["maxBytes"] = MAX_CLAIM_BYTES
+            selection["maxBytes"] = self._claims.max_bytes
         try:
             if call.has_threads and len(streams) > 1:
                 wait_s, selection["omitLarge"] = min(wait_s, SHARED_WAIT_S), True
@@ -391,10 +392,16 @@ class Receiver:
             self._conditions.expire("claiming", claim.lease_s)  # Until then, an abandoned lease may hide a command.
             self.delay.on_claim(has_short_polls=call.has_threads and uptime_s() < self._claims.short_polls_until_s)
         if not claim.items:
-            unchecked, unsettled_s = skipped | set(claim.disabled), self._claims.lease_s + LEASE_MARGIN_S
-            self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
-            self._failures.expire(unchecked, unsettled_s, self._settlements.unconfirmed)
+            self._on_empty_claim(unchecked=skipped | set(claim.disabled))
         return claim
+
+    def _on_empty_claim(self, unchecked: set[str]) -> None:
+        """Forget the problems of commands that have ended. The claim says nothing about the `unchecked` projects."""
+        unsettled_s = self._claims.lease_s + LEASE_MARGIN_S
+        self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
+        self._failures.expire(unchecked, unsettled_s, self._settlements.unconfirmed)
+        if not self._call.threads:
+            self._claims.on_idle()
 
     def _report_disabled(self, claim: Claim, streams: list[Stream]) -> None:
         """Report the disabled destinations. When they change, ask the service whether the device was retired."""
