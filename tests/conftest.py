@@ -172,6 +172,7 @@ def long_timeouts() -> Iterator[None]:
             "device.status.SLOW_RESPONSE_S",
             "registry.signing_keys.SIGN_TIMEOUT_S",
             "service.backlog.DEADLINE_S",
+            "tasks.FROZEN_S",
         ):
             patched.setattr(f"postseal.{name}", 60.0)
         yield

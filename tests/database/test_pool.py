@@ -708,7 +708,7 @@ async def test_callers_that_have_given_up_do_not_accumulate_during_an_outage(mon
 
 async def test_a_frozen_process_does_not_blame_the_database(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     async def freeze(connection: Connection) -> None:
-        clock.advance(60)
+        clock.advance(600)
         await connection.execute("SELECT pg_sleep(2)")
 
     clock = LoopClock(monkeypatch)

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -832,16 +833,20 @@ def test_a_short_block_waits_for_a_large_command_although_another_has_run(
     """Each run handled a small command of another project, and abandoned the download."""
     keep_claims_small(monkeypatch)
     monkeypatch.setattr(receive, "DOWNLOAD_POLL_S", 0)
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.05)
     monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
     plane.enrol(home := tmp_path / "slow", "slow", "apollo", "zeus")
     device, is_downloading, handled = opened(home), threading.Event(), list[str]()
+    receiver = device._workers.receiver
 
     def stall_apollo(request: bytes) -> bytes:
         response = forward(plane.url, request)
         if b'"envelope"' in response and b"apollo" in response:
             is_downloading.set()
-            until(lambda: not device._workers.receiver._call.may_claim)
+            until(lambda: not receiver._call.may_claim)
             plane.deliver("slow", project="zeus")  # The block has ended, so this command must not start.
+            monkeypatch.setattr(receiver._keys, "refresh", rounds := Mock())
+            until(lambda: rounds.call_count > 3)
         return response
 
     plane.deliver("slow", project="apollo")

@@ -496,7 +496,7 @@ async def enable(connection: Connection, tenant: str, stream: int) -> bool:
     show="destination {destination} is enabled",
 )
 async def enable_destination(operator: Operator, request: DestinationName) -> None:
-    """Enable a disabled destination, so that its deliveries are sent. A receiver's `Retry-After` still applies."""
+    """Enable a disabled destination. Its deliveries are sent once any `Retry-After` of the receiver has passed."""
     row = await _find(operator, request, lock=True)
     if row.disabled_reason == "retired":
         raise AdminError(

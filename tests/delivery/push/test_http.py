@@ -456,9 +456,10 @@ async def test_logs_have_no_url_or_response(caplog: pytest.LogCaptureFixture, mo
     assert "hush" not in caplog.text + str(log.mock_calls) + repr(to("https://hush.example/", body=b"hush"))
 
 
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_a_frozen_process_does_not_blame_the_receiver(monkeypatch: pytest.MonkeyPatch):
     async def freeze(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        clock.advance(60)
+        clock.advance(600)
         await hang(reader, writer)
 
     clock = LoopClock(monkeypatch)

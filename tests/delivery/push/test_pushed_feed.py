@@ -228,6 +228,7 @@ async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Pr
         await project.run(webhooks.send_webhook_now)
         assert await project.pusher.once() == 1
         await project.run(subscriptions.seek_subscription, position=1)
+        project.pass_time(2000)
         await project.drain()
     assert positions(receiver)[-1] == [2, 3]
     assert audited(project.access)[-1][:2] == ("ada", "subscription.seek")

@@ -84,7 +84,8 @@ async def test_a_claim_locks_the_health_of_its_destinations_in_order(
     with as_owner(access) as owner, owner.transaction():
         lock = "SELECT FROM destination_health WHERE stream = %s FOR UPDATE NOWAIT"
         owner.execute(lock, [first.stream])
-        claiming = asyncio.create_task(pulling_on(database)._claim_once(NUMBER, [first.stream, second.stream], 1, None))
+        streams = [first.stream, second.stream]
+        claiming = asyncio.create_task(pulling_on(database)._claim_once(NUMBER, streams, 1, 10**6, None))
         await until_async(lambda: claiming.done() or waits_for_lock(access))
         owner.execute(lock, [second.stream])
     await claiming
