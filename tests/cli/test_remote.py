@@ -711,6 +711,6 @@ def test_the_audit_log_names_the_credential_and_the_schema(cli: Cli, remote: Cli
 
 def test_a_response_with_an_unknown_value_suggests_an_update(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
-    monkeypatch.setattr("postseal.device.network.responses.check_nonce", lambda *_: None)
+    monkeypatch.setattr("postseal.device.network.responses.check_echo", lambda *_: None)
     with listening(responding(answer("200 OK", b'{"items":[{"role":"auditor"}]}', "Postseal-Nonce: 1"))) as port:
         assert "update the client" in cli("credential", "list", "acme", "--url", f"http://127.0.0.1:{port}").why

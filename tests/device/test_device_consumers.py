@@ -111,13 +111,20 @@ os.wait()"""
 
 
 @pytest.mark.parametrize(
-    ("dropped", "message"), [(rb"\?\S+", "proxy drops the query"), (rb"after=1&", "proxy changes the query")]
+    ("old", "new", "message"),
+    [
+        (rb"\?\S+", b"", "proxy drops the query"),
+        (rb"after=1&", b"", "proxy drops parameters.*: after"),
+        (rb"after=1&", b"after=0&", "proxy changes the query"),
+    ],
 )
-def test_a_proxy_that_drops_parameters_repeats_no_event(plane: Plane, device: Device, dropped: bytes, message: str):
+def test_a_proxy_that_drops_parameters_repeats_no_event(
+    plane: Plane, device: Device, old: bytes, new: bytes, message: str
+):
     send(device, 1, 2)
     device.sync()
     with (
-        proxy(plane, lambda request: forward(plane.url, re.sub(dropped, b"", request, count=1))) as url,
+        proxy(plane, lambda request: forward(plane.url, re.sub(old, new, request, count=1))) as url,
         Feed(url, credential(plane, "consumer"), project=PROJECT, after=1, retry_for_s=0) as feed,
         pytest.raises(Unavailable, match=message),
     ):

@@ -151,7 +151,9 @@ class App:
         elif response.status >= HTTPStatus.BAD_REQUEST:
             await wait_in_line(request.caller.tenant)
         if request.nonce:  # The nonce lets the client recognise a cached response or a dropped query.
-            return Response(response.status, (*response.headers, (b"postseal-nonce", request.nonce)), response.body)
+            names = [(b"postseal-query", request.query_names)] if request.query_names else []
+            headers = (*response.headers, (b"postseal-nonce", request.nonce), *names)
+            return Response(response.status, headers, response.body)
         return response
 
     def _has_excess_disconnects(self, request: Request) -> bool:

@@ -26,6 +26,8 @@ ROOM_WAIT_S = 2.0  # How long a complete body waits until its decoded values fit
 ROOM_RETRY_S = 0.025
 _WITH_PORT = re.compile(r"\A(?:([0-9.]+)|\[([^]]+)\]):[0-9]{1,5}\Z")
 """Some gateways append the client's port to its address."""
+MAX_ECHOED_NAMES = 32
+_QUERY_NAME = re.compile(rb"(?:\A|&)([A-Za-z]{1,32})=")
 _QUERY_NONCE = re.compile(rb"(?:\A|&)nonce=([A-Za-z0-9]{1,%d})(?:&|\Z)" % MAX_NONCE_BYTES)
 
 
@@ -158,7 +160,7 @@ class Request:
         self.reserved_bytes = self.declared_bytes = 0
         self._decoded: tuple[dict[str, int], int] | None = None  # The limits and the size from `reserve_decoded`.
         self.is_encoded = False
-        self.nonce = b""
+        self.nonce = self.query_names = b""
         authorizations: list[bytes] = []
         types: list[bytes] = []
         forwarded: list[bytes] = []
@@ -176,7 +178,8 @@ class Request:
             elif name == b"postseal-nonce" and value.isalnum() and len(value) <= MAX_NONCE_BYTES:
                 self.nonce = value
         if self.nonce and (in_query := _QUERY_NONCE.search(scope["query_string"])):
-            self.nonce = in_query[1]
+            names = dict.fromkeys(_QUERY_NAME.findall(scope["query_string"]))
+            self.nonce, self.query_names = in_query[1], b",".join([*names][:MAX_ECHOED_NAMES])
         self.peer = proxies.peer(scope["client"][0] if scope["client"] else None, forwarded)
         self.credential = _bearer(authorizations[0]) if len(authorizations) == 1 else None
         media_type, separator, _ = (types[0] if len(types) == 1 else b"").partition(b";")

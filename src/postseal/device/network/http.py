@@ -511,7 +511,7 @@ class HttpClient:
                     is_problem = not is_success and responses.is_problem_document(response.headers)
                     if not is_problem:  # Reject a foreign response by its head, because its body could take hours.
                         self._parse(response.status, response.headers, b"")
-                        responses.check_nonce(response.headers, echo, nonce)
+                        responses.check_echo(response.headers, path, echo, nonce)
                     credit_bytes = math.inf if "postseal-nonce" in response.headers else credit_bytes
                     while len(raw) + (response.length or 0) <= self.max_response_bytes and (
                         part := response.read1(1 << 16)
@@ -528,7 +528,7 @@ class HttpClient:
             parsed = self._parse(
                 response.status, response.headers, responses.decompress(response, bytes(raw), self.max_response_bytes)
             )
-            responses.check_nonce(response.headers, echo, nonce)
+            responses.check_echo(response.headers, path, echo, nonce)
         except BaseException as error:
             self.failed_s, self._is_throttled = time.monotonic(), _may_be_limit(error)
             # This disconnects also after a signal, because the next request would read this request's response.

@@ -6,6 +6,7 @@ service's response to that request changes anything.
 """
 
 import http.client
+import re
 import zlib
 from calendar import timegm
 from collections.abc import Callable, Generator
@@ -265,15 +266,24 @@ def parse(
     raise foreign_response(status)
 
 
-def check_nonce(headers: http.client.HTTPMessage, expected: str, header_nonce: str) -> None:
-    """Raise RequestLost if the response echoes the nonce of another request, or not that of the query."""
+def check_echo(headers: http.client.HTTPMessage, path: str, expected: str, header_nonce: str) -> None:
+    """Raise RequestLost if the response belongs to another request, or the service has not got the whole query."""
     if (echoed := headers.get("postseal-nonce", expected)) == expected:
+        _check_query(headers, path)
         return
     if echoed == header_nonce:
         advice = "Make the proxy pass query strings to the service."
         raise RequestLost("a proxy drops the query of the request", advice=advice, code="not_the_service")
     advice = "Look for a caching proxy, and turn its cache off for the service."
     raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
+
+
+def _check_query(headers: http.client.HTTPMessage, path: str) -> None:
+    """Raise RequestLost if the service has not received a parameter. Its response would answer another question."""
+    received = {name.strip() for name in headers.get("postseal-query", "").split(",")}
+    if "nonce" in received and (dropped := {*re.findall(r"[?&]([A-Za-z]+)=", path)} - received):
+        problem = f"a proxy drops parameters of the request's query: {', '.join(sorted(dropped))}"
+        raise RequestLost(problem, advice="Make the proxy pass the whole query string.", code="not_the_service")
 
 
 def decompress(response: http.client.HTTPResponse, raw: bytes, max_bytes: int) -> bytes:
