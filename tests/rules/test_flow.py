@@ -676,3 +676,16 @@ def test_a_timeout_soon_after_a_success_that_nearly_timed_out_may_be_a_rate_limi
     flow.record(AttemptResult(), began_s=success_s, now_s=success_s + 0.1)
     flow.record(timeout, began_s=later_s - 15, now_s=later_s)
     assert flow.is_rate_limit(timeout, later_s, is_ordered=is_ordered) == is_rate_limit
+
+
+@pytest.mark.parametrize("failure", [AttemptResult(Code.STATUS_5XX, status=503), AttemptResult(Code.SEND_TIMEOUT)])
+def test_a_restart_ends_the_pause_but_remembers_the_rate_limit(failure: AttemptResult):
+    """After `rotate-secret` or `send-now`, the first requests met the limit again and cost attempts."""
+    old, refusal = Flow(16, 0.0), AttemptResult(Code.RATE_LIMITED, 1.0)
+    old.record(refusal, began_s=0.0, now_s=0.0)
+    old.record(AttemptResult(), began_s=2.0, now_s=16.0)
+    old.record(AttemptResult(Code.RATE_LIMITED, 600.0), began_s=16.0, now_s=16.0)
+    flow = old.restart(17.0, 1)
+    assert flow.room(17.0, 0) > 0
+    flow.record(failure, began_s=17.0, now_s=32.0)
+    assert flow.is_rate_limit(failure, 32.0, is_ordered=False)

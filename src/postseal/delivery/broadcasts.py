@@ -369,7 +369,7 @@ def _view(broadcast: Document) -> View:
 
 @operation("GET", PATH + "/{broadcast}", command="broadcast show TENANT PROJECT BROADCAST", show=_view)
 async def show_broadcast(operator: Operator, request: OneBroadcast) -> Broadcast:
-    """Show the progress of a broadcast."""
+    """Show a broadcast's progress, and up to 1,000 refused devices. Replaced commands count as expired."""
     operator.require_no_debt()
     return await describe(operator.connection, operator.tenant, request.project, request.broadcast, operator.charge)
 

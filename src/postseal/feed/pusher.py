@@ -324,13 +324,13 @@ def choose(
     return list(active.values())[len(running) :]
 
 
-# A seek replaces the cursor's token, which ends the backoff, but neither the lease nor the wait after a 429.
+# A seek replaces the cursor's token, which ends the backoff, unless a rate limit may have caused it. The lease stays.
 # A claim in the future means that the database's clock was set back. No setting or receiver can make a lease or a retry
 # wait for more than an hour.
 IS_DUE: LiteralString = """
 c.position < f.head AND (
     (w.leased_until > now()) IS NOT TRUE
-    AND (w.retry_at > now() AND (c.reader = w.token OR w.last_code = 'status_429')) IS NOT TRUE
+    AND (w.retry_at > now() AND (c.reader = w.token OR w.last_status IN (403, 420, 429, 503))) IS NOT TRUE
     OR w.claimed_at > clock_timestamp() + interval '1 minute'
     OR greatest(w.leased_until, w.retry_at) > clock_timestamp() + interval '61 minutes'
 )

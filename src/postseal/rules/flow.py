@@ -85,6 +85,12 @@ class Flow:
         self._takeover_s = MIN_TAKEOVER_S  # how long a worker that sends alone may go without a success
         self._yields_until_s = -inf
 
+    def restart(self, now_s: float, resumes: int) -> "Flow":
+        """Return a flow without pauses and limits. It keeps the signs of a rate limit, which it may soon meet again."""
+        flow = Flow(self._concurrency, now_s, resumes)
+        flow._limited_s, flow._slowest_s, flow._slowest_at_s = self._limited_s, self._slowest_s, self._slowest_at_s
+        return flow
+
     @property
     def is_probing(self) -> bool:
         """Whether the circuit breaker is open."""

@@ -562,7 +562,7 @@ async def test_deleting_a_subscription_leaves_no_secret_that_is_being_created(
         assert owner.execute("SELECT FROM destination_secrets").rowcount == 0
 
 
-@pytest.mark.parametrize(("status", "pushes"), [(500, 1), (429, 0)])
+@pytest.mark.parametrize(("status", "pushes"), [(500, 1), (429, 0), (503, 0)])
 async def test_a_seek_ends_the_backoff_but_not_the_wait_for_a_rate_limit(project: Project, status: int, pushes: int):
     async with receiving(response(status, "Retry-After: 1800")) as receiver:
         await project.create(receiver)
