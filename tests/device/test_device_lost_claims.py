@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
+from itertools import groupby
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -880,3 +881,33 @@ def test_claims_carry_more_bytes_during_a_backlog_only_on_a_fast_link(
         with device.connected(print):
             until(lambda: plane.states("busy") == ["delivered"] * 6)
     assert (max(counts) > 1) == grows
+
+
+@pytest.mark.parametrize(
+    ("situation", "requests"),
+    [("clear", ["download"]), ("cut", ["download", "renew", "download"]), ("throttled", [])],
+)
+def test_a_large_command_takes_few_requests_and_one_attempt(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, situation: str, requests: list[str]
+):
+    keep_claims_small(monkeypatch)
+    monkeypatch.setattr(claims, "BRIEF_FAULT_S", 0)  # As if the download had been slow.
+    monkeypatch.setattr(receive, "RETRY_PAUSE_S", 0.0)
+    plane.enrol(home := tmp_path / "large", "large", "apollo", "zeus")
+    device, seen, at_start = opened(home), list[str](), list[str]()
+
+    def record(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if b'"only"' in request:
+            seen.append("renew" if b'"renew"' in request else "download")
+        return b"" if situation == "cut" and b'"envelope"' in response and "renew" not in seen else response
+
+    plane.deliver("large", project="apollo")
+    with listening(between(plane.url, record)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        if situation == "throttled":
+            device._workers.session.throttled_s = uptime_s()
+        with device.connected(lambda _: at_start.extend(seen)):
+            until(lambda: plane.states("large") == ["delivered"])
+    assert [name for name, _ in groupby(at_start)] == requests
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]

@@ -533,8 +533,10 @@ def test_a_key_revoked_during_a_claim_gets_nothing(puller: Puller) -> None:
 )
 def test_max_bytes_limits_a_claim(puller: Puller, max_bytes: int, omit_large: bool, counts: tuple[int, ...]) -> None:
     puller.enqueue(2)
-    claimed = puller.ask(CLAIM, {"maxBytes": max_bytes, "omitLarge": omit_large, "token": str(uuid4())}).document
+    request = puller.request(CLAIM, {"maxBytes": max_bytes, "omitLarge": omit_large, "token": str(uuid4())})
+    claimed, repeated = (puller.publisher.site.ask(request).document for _ in range(2))
     assert (len(claimed["items"]), len(claimed.get("omitted", [])), len(puller.claim())) == counts
+    assert (repeated["items"], repeated.get("omitted")) == (claimed["items"], claimed.get("omitted"))
 
 
 @pytest.mark.parametrize(

@@ -393,9 +393,9 @@ class PullQueue:
         """Split `limit` between first attempts and retries, then give the unused part to either."""
         tenant = number.tenant
         fresh = (limit + 1) // 2 if limit > 1 else _random.randint(0, 1)
-        parts = [(fresh, 0), (0, limit - fresh)]
-        if max_bytes < queue.CLAIM_BYTES["pull"]:  # The first part may use up all the bytes.
-            _random.shuffle(parts)
+        parts = [(fresh, limit - fresh)]
+        if max_bytes < queue.CLAIM_BYTES["pull"] and _random.randint(0, 1):  # First attempts could use all the bytes.
+            parts = [(0, limit - fresh), (fresh, 0)]
         claim = partial(queue.claim, mode="pull", lease_s=self._lease_s, max_bytes=max_bytes, token=token)
 
         async def lease(connection: Connection) -> Claimed:

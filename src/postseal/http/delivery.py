@@ -468,6 +468,10 @@ class Claim(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
         if self.release and self.renew:
             raise ValueError("release and renew exclude each other")
 
+    def omits(self, leases: list[Lease]) -> bool:
+        """Whether the response must leave out these envelopes."""
+        return self.omit_large and any(len(each.payload) > self.max_bytes for each in leases)
+
 
 class ClaimedDelivery(Struct, frozen=True, rename="camel"):
     """A delivery that is leased to the device until `leaseEndsMs`."""
@@ -580,6 +584,7 @@ class PullEndpoints:
         def describe(found: list[tuple[Lease, float]]) -> ClaimedDeliveries:
             lease_s = min((remaining_s for _, remaining_s in found), default=self._lease_s)
             leases = [lease for lease, _ in found if lease.project not in skip][: claim.limit]
+            leases = [] if claim.omits(leases) else leases
             others = [lease for lease, _ in found if lease not in leases]
             # The size of the response does not show that these payloads were read.
             self._authenticator.charge_caller(caller, sum(len(each.payload) for each in others) // BYTES_PER_PERMIT)
@@ -621,8 +626,7 @@ class PullEndpoints:
                 raise
         if token and claim.only == ():
             return describe(await self._queue.find_leases(caller, token))
-        if claim.omit_large and any(len(each.payload) > claim.max_bytes for each in leases):
-            skip.update(caller.projects)
+        if claim.omits(leases):
             return describe([(lease, self._lease_s) for lease in leases])
         items = [_describe_lease(lease, self._lease_s) for lease in leases]
         return ClaimedDeliveries(items, self._lease_s, destinations.disabled)

@@ -13,9 +13,9 @@ A lease that the device never settles costs its command an attempt. These rules 
    or a rate limit delays its download, and each later try starts with a renewal.
 7. A gateway's 429 or 503 may be about one command. If claims work, the device abandons the lease PATIENCE_S
    after it ends.
-8. With `omitLarge`, the service leases a large command but omits it. It is downloaded like those of a lost claim,
-   so a slow link delays only its own project.
-9. A connected device that stops releases the commands that it has not received.
+8. With `omitLarge`, the service leases a large command but omits it. Its project then downloads it, so a slow link
+   delays no other project. If that download fails, the claim counts as lost.
+9. A connected device that stops tries to release the commands that it has not received.
 
 Only the receiver's main thread claims and renews. Any thread may download.
 """
@@ -53,6 +53,7 @@ FIRST_CLAIM_SIZE: Final = 1  # On a slow link, a time limit could end every run 
 MIN_CLAIM_BYTES: Final = 16_384
 MAX_CLAIM_BYTES: Final = 524_288
 TRANSFER_S: Final = 2.0  # How long a response should take. No command starts before the whole response has arrived.
+SPEED_KNOWN_S: Final = 10.0  # How long a measured speed counts. The link may change between two backlogs.
 DOWNLOAD_TRIES: Final = 8
 CUT_DOWNLOAD_TRIES: Final = 3  # A single broken connection does not show that a firewall blocks the command.
 BRIEF_STATUSES: Final = (429, *range(500, 600))  # A gateway's rate limit or outage.
@@ -112,6 +113,7 @@ class _SentClaim:
     sent_s: float
     give_up_s: float = math.inf  # One lease after the first renewal that failed outside an outage.
     is_harmless: bool = False  # The service omitted commands or refused a second copy. The link has no fault.
+    listing: Claim | None = None  # The response, if it omitted all commands. It saves the first renewal.
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +160,7 @@ class Claims:
         http.wait_share = 1 / 3  # A lost long poll ends within 40 s, well before its leases do.
         self.stop = threading.Event()  # Ends the waits of the current call.
         self.size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
-        self.max_bytes = MIN_CLAIM_BYTES  # Adapts to the link's speed during a backlog.
+        self._max_bytes, self._measured_s = MIN_CLAIM_BYTES, -math.inf  # Adapts to the link's speed during a backlog.
         self._bytes_ceiling = MAX_CLAIM_BYTES  # Adapts to a link that breaks long responses.
         self.max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self.short_polls_until_s = -math.inf  # No long polls until then: a gateway may allow only one connection.
@@ -172,6 +174,11 @@ class Claims:
         self._number = 0  # The highest number sent. It may not have arrived.
         self._was_throttled = False
         self._is_poll_open = False  # Whether a long poll may still wait at the service.
+
+    @property
+    def max_bytes(self) -> int:
+        """The payload bytes that the next claim should ask for."""
+        return self._max_bytes if uptime_s() < self._measured_s + SPEED_KNOWN_S else MIN_CLAIM_BYTES
 
     def claim(self, selection: Mapping[str, object], wait_s: int) -> Claim | None:
         """Claim with the members in `selection`, such as `skip`. Return None for a repeat or omitted commands."""
@@ -209,7 +216,7 @@ class Claims:
             self.poll_ends_s = 0.0
         self._was_throttled, self.succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
         if claim.omitted:  # The commands are large, or a repeat has left out a project of the first request.
-            self.lost = _SentClaim(request, started_s, is_harmless=True)
+            self.lost = _SentClaim(request, started_s, is_harmless=True, listing=None if claim.items else claim)
             return None
         self._adapt_bytes(claim)
         self.max_wait_s, self.lease_s = min(self.max_wait_s + bool(wait_s), MAX_WAIT_S), claim.lease_s
@@ -222,16 +229,13 @@ class Claims:
         """Set `max_bytes` to what the link carries in TRANSFER_S, but at most twice this response."""
         if (received := sum(len(item.envelope) for item in claim.items)) >= MIN_CLAIM_BYTES:
             growth = TRANSFER_S / max(uptime_s() - claim.sent_s, TRANSFER_S / 2)
-            self.max_bytes = max(MIN_CLAIM_BYTES, min(int(received * growth), self._bytes_ceiling))
+            self._max_bytes = max(MIN_CLAIM_BYTES, min(int(received * growth), self._bytes_ceiling))
+            self._measured_s = uptime_s()
 
     def _shrink_bytes(self) -> None:
         """Stay below a size whose download has failed. A failure at the minimum was caused by a single command."""
-        if self.max_bytes > MIN_CLAIM_BYTES:
-            self._bytes_ceiling, self.max_bytes = self.max_bytes // 2, MIN_CLAIM_BYTES
-
-    def on_idle(self) -> None:
-        """Forget the link's speed, which may change before the next backlog."""
-        self.max_bytes = MIN_CLAIM_BYTES
+        if self._max_bytes > MIN_CLAIM_BYTES:
+            self._bytes_ceiling, self._max_bytes = self._max_bytes // 2, MIN_CLAIM_BYTES
 
     def end_long_poll(self) -> None:
         """Try to supersede an abandoned long poll. A gateway may keep it open, and its leases would then be lost."""
@@ -308,7 +312,8 @@ class Claims:
         Without a lost claim, do the same for the unfinished downloads whose projects are not in `paused`.
         """
         if lost := self.lost:
-            listing, self.lost = self._renew(lost), None
+            listing = lost.listing if lost.listing and uptime_s() < lost.listing.last_start_s else self._renew(lost)
+            self.lost = None
             ends_s = listing.sent_s + listing.lease_s
             found = {each.project: Download(lost, each, ends_s) for each in reversed(listing.omitted)}
             self.downloads |= found
@@ -366,7 +371,11 @@ class Claims:
                 if self.stop.is_set() or ((is_brief or is_cut or is_misrouted) and uptime_s() < until_s):
                     self.stop.wait(backoff.pause_s(None))
                     continue
-                if self.is_hopeless(error, download.ends_s) or (_is_blocked(error) and not self._is_service_down(http)):
+                if download.claim.listing:  # Rule 8: the next try is the first of a lost claim.
+                    download.claim.listing, download.claim.is_harmless = None, False
+                elif self.is_hopeless(error, download.ends_s) or (
+                    _is_blocked(error) and not self._is_service_down(http)
+                ):
                     del self.downloads[project]
                     self._shrink_bytes()
                 raise

@@ -30,7 +30,7 @@ from postseal.device.network.connection import TimedOut
 from postseal.device.network.failover import MAX_ADDRESSES
 from postseal.device.network.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.network.responses import LONGEST_PAUSE_S
-from postseal.device.receiving.claims import LEASE_MARGIN_S, Claim, Claims, Delay, Download
+from postseal.device.receiving.claims import LEASE_MARGIN_S, SHORT_POLLS_S, Claim, Claims, Delay, Download
 from postseal.device.receiving.commands import Handlers
 from postseal.device.receiving.dispatch import RETRY_OVERDUE_S, Dispatcher, Handling, Lease, ReceiveReport
 from postseal.device.receiving.results import Results, prune_received
@@ -284,11 +284,13 @@ class Receiver:
             self._keys.refresh()
             if self._settlements.unconfirmed:
                 self._settle([])
-            if self._recover_claim():
+            is_omitted = self._call.has_threads and self._claims.lost and self._claims.lost.listing
+            if self._recover_claim() and not is_omitted:
                 repeats = 0
                 continue
             # Two repeats mean that a proxy repeats every claim. A single one may be due to another process's number.
-            if repeats > 1 or not self._call.may_claim:
+            # After an omission, a new claim would keep this thread from starting the downloaded commands.
+            if repeats > 1 or is_omitted or not self._call.may_claim:
                 return
             address = self._http.session.last_response.address
             try:
@@ -379,7 +381,9 @@ class Receiver:
             selection["maxBytes"] = self._claims.max_bytes
         try:
             if call.has_threads and len(streams) > 1:
-                wait_s, selection["omitLarge"] = min(wait_s, SHARED_WAIT_S), True
+                wait_s = min(wait_s, SHARED_WAIT_S)
+                # A rate limit might admit the claim, but not the download.
+                selection["omitLarge"] = uptime_s() > self._http.session.throttled_s + SHORT_POLLS_S
                 self._http.max_timeout_s = SHARED_TIMEOUT_S + 2 * self._http.latency_s
             claim = self._claims.claim(selection, wait_s)
         finally:
@@ -400,8 +404,6 @@ class Receiver:
         unsettled_s = self._claims.lease_s + LEASE_MARGIN_S
         self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
         self._failures.expire(unchecked, unsettled_s, self._settlements.unconfirmed)
-        if not self._call.threads:
-            self._claims.on_idle()
 
     def _report_disabled(self, claim: Claim, streams: list[Stream]) -> None:
         """Report the disabled destinations. When they change, ask the service whether the device was retired."""
