@@ -911,3 +911,42 @@ def test_a_large_command_takes_few_requests_and_one_attempt(
             until(lambda: plane.states("large") == ["delivered"])
     assert [name for name, _ in groupby(at_start)] == requests
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+
+
+def test_a_large_command_that_a_gateway_refuses_is_reported_at_once(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """A short block ended before the second try, so the status blamed the claim and not the command."""
+    keep_claims_small(monkeypatch)
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
+    plane.enrol(home := tmp_path / "large", "large", "apollo", "zeus")
+    device, was_refused = opened(home), threading.Event()
+
+    def refuse(request: bytes) -> bytes:
+        if b'"envelope"' not in (response := forward(plane.url, request)):
+            return response
+        was_refused.set()
+        return FORBIDDEN
+
+    plane.deliver("large", project="apollo")
+    with listening(between(plane.url, refuse)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(print):
+            until(was_refused.is_set)
+    assert [each.code for each in device.status().conditions] == ["command_blocked"]
+
+
+@pytest.mark.parametrize(
+    ("failed_bytes", "later_s", "expected"), [(16_384, 0, 400), (200_000, 0, 100), (200_000, 4_000, 400)]
+)
+def test_only_a_failed_batch_lowers_the_bytes_of_claims_for_a_while(
+    device: Device, monkeypatch: pytest.MonkeyPatch, failed_bytes: int, later_s: float, expected: int
+):
+    own = device._workers.receiver._claims
+    monkeypatch.setattr(claims, "uptime_s", lambda: 0.0)
+    own._shrink_bytes(failed_bytes)
+    monkeypatch.setattr(claims, "uptime_s", lambda: later_s)
+    own._adapt_bytes(claims.Claim([Mock(envelope=bytes(200_000))], 60, sent_s=later_s))
+    assert own.max_bytes == expected * 1_000
+    monkeypatch.setattr(claims, "uptime_s", lambda: later_s + claims.SPEED_KNOWN_S)
+    assert own.max_bytes == claims.MIN_CLAIM_BYTES

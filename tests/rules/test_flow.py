@@ -689,3 +689,4 @@ def test_a_restart_ends_the_pause_but_remembers_the_rate_limit(failure: AttemptR
     assert flow.room(17.0, 0) > 0
     flow.record(failure, began_s=17.0, now_s=32.0)
     assert flow.is_rate_limit(failure, 32.0, is_ordered=False)
+    assert not flow.is_rate_limit(failure, 700.0, is_ordered=False)  # The new URL may be down.

@@ -135,8 +135,11 @@ class Background:
             has_response = workers().session.last_response.at_s > self._started_s
             return self._started_s + FIRST_CLAIM_WAIT_S if has_response and not has_raised else self._started_s
 
+        def has_first_commands() -> bool:
+            return self.served.is_set() and (has_raised or not workers().receiver.finish_downloads())
+
         thread, workers, until_s = self.receiver, self._workers, active_s + SHUTDOWN_GRACE_S
-        while thread and thread.is_alive() and (not self.served.is_set() or workers().receiver.finish_downloads()):
+        while thread and thread.is_alive() and not has_first_commands():
             thread.join(0.05)
             if time.monotonic() > max(until_s, limit_s()):
                 workers().receiver.report_interruption("a `connected()` block ended")

@@ -22,6 +22,7 @@ BLOCKED_AFTER_429S = 8  # more 429s without `Retry-After` suggest a block that r
 LONGEST_BLOCKED_PAUSE_S = 120.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 FORGET_LIMIT_S = 7200.0  # how long a 503 counts as a rate limit; it must outlast a delivery's longest backoff
+RELEARN_S = 60.0
 QUEUED_SHARE = 0.5  # a success that took this fraction of the time limit may have waited in a rate limit's queue
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
@@ -86,9 +87,14 @@ class Flow:
         self._yields_until_s = -inf
 
     def restart(self, now_s: float, resumes: int) -> "Flow":
-        """Return a flow without pauses and limits. It keeps the signs of a rate limit, which it may soon meet again."""
+        """Return a flow without pauses and limits.
+
+        It keeps the signs of a rate limit, which it may soon meet again. A 503 counts as that limit only for RELEARN_S,
+        because the URL may have changed.
+        """
         flow = Flow(self._concurrency, now_s, resumes)
-        flow._limited_s, flow._slowest_s, flow._slowest_at_s = self._limited_s, self._slowest_s, self._slowest_at_s
+        flow._limited_s = min(self._limited_s, now_s + RELEARN_S - FORGET_LIMIT_S)
+        flow._slowest_s, flow._slowest_at_s = self._slowest_s, self._slowest_at_s
         return flow
 
     @property

@@ -14,7 +14,7 @@ A lease that the device never settles costs its command an attempt. These rules 
 7. A gateway's 429 or 503 may be about one command. If claims work, the device abandons the lease PATIENCE_S
    after it ends.
 8. With `omitLarge`, the service leases a large command but omits it. Its project then downloads it, so a slow link
-   delays no other project. If that download fails, the claim counts as lost.
+   delays no other project. If that download breaks or times out at its first try, the claim counts as lost.
 9. A connected device that stops tries to release the commands that it has not received.
 
 Only the receiver's main thread claims and renews. Any thread may download.
@@ -54,6 +54,7 @@ MIN_CLAIM_BYTES: Final = 16_384
 MAX_CLAIM_BYTES: Final = 524_288
 TRANSFER_S: Final = 2.0  # How long a response should take. No command starts before the whole response has arrived.
 SPEED_KNOWN_S: Final = 10.0  # How long a measured speed counts. The link may change between two backlogs.
+CEILING_S: Final = 3_600.0  # How long claims stay below a size whose download has failed.
 DOWNLOAD_TRIES: Final = 8
 CUT_DOWNLOAD_TRIES: Final = 3  # A single broken connection does not show that a firewall blocks the command.
 BRIEF_STATUSES: Final = (429, *range(500, 600))  # A gateway's rate limit or outage.
@@ -109,7 +110,7 @@ def _is_blocked(error: Unreachable) -> bool:
 
 @dataclass(slots=True)
 class _SentClaim:
-    request: dict[str, Any]  # Its number, token and limit.
+    request: dict[str, Any]  # Its number, token and limits.
     sent_s: float
     give_up_s: float = math.inf  # One lease after the first renewal that failed outside an outage.
     is_harmless: bool = False  # The service omitted commands or refused a second copy. The link has no fault.
@@ -161,7 +162,7 @@ class Claims:
         self.stop = threading.Event()  # Ends the waits of the current call.
         self.size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_bytes, self._measured_s = MIN_CLAIM_BYTES, -math.inf  # Adapts to the link's speed during a backlog.
-        self._bytes_ceiling = MAX_CLAIM_BYTES  # Adapts to a link that breaks long responses.
+        self._bytes_ceiling, self._ceiling_ends_s = MAX_CLAIM_BYTES, -math.inf  # For a link that breaks long responses.
         self.max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self.short_polls_until_s = -math.inf  # No long polls until then: a gateway may allow only one connection.
         self.lease_s = 60.0  # The service's lease duration.
@@ -183,6 +184,8 @@ class Claims:
     def claim(self, selection: Mapping[str, object], wait_s: int) -> Claim | None:
         """Claim with the members in `selection`, such as `skip`. Return None for a repeat or omitted commands."""
         request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
+        if "maxBytes" in selection:
+            request["maxBytes"] = selection["maxBytes"]  # For `_shrink_bytes`. A repeat is not limited by it.
         try:
             self.poll_ends_s, self._is_poll_open = started_s + wait_s, wait_s > 0
             if self._to_repeat:
@@ -229,13 +232,15 @@ class Claims:
         """Set `max_bytes` to what the link carries in TRANSFER_S, but at most twice this response."""
         if (received := sum(len(item.envelope) for item in claim.items)) >= MIN_CLAIM_BYTES:
             growth = TRANSFER_S / max(uptime_s() - claim.sent_s, TRANSFER_S / 2)
-            self._max_bytes = max(MIN_CLAIM_BYTES, min(int(received * growth), self._bytes_ceiling))
+            ceiling = self._bytes_ceiling if uptime_s() < self._ceiling_ends_s else MAX_CLAIM_BYTES
+            self._max_bytes = max(MIN_CLAIM_BYTES, min(int(received * growth), ceiling))
             self._measured_s = uptime_s()
 
-    def _shrink_bytes(self) -> None:
+    def _shrink_bytes(self, failed_bytes: int) -> None:
         """Stay below a size whose download has failed. A failure at the minimum was caused by a single command."""
-        if self._max_bytes > MIN_CLAIM_BYTES:
-            self._bytes_ceiling, self._max_bytes = self._max_bytes // 2, MIN_CLAIM_BYTES
+        if failed_bytes > MIN_CLAIM_BYTES:
+            self._bytes_ceiling, self._max_bytes = failed_bytes // 2, MIN_CLAIM_BYTES
+            self._ceiling_ends_s = uptime_s() + CEILING_S
 
     def end_long_poll(self) -> None:
         """Try to supersede an abandoned long poll. A gateway may keep it open, and its leases would then be lost."""
@@ -371,13 +376,13 @@ class Claims:
                 if self.stop.is_set() or ((is_brief or is_cut or is_misrouted) and uptime_s() < until_s):
                     self.stop.wait(backoff.pause_s(None))
                     continue
-                if download.claim.listing:  # Rule 8: the next try is the first of a lost claim.
+                if download.claim.listing and tries == 1 and not status:  # Rule 8
                     download.claim.listing, download.claim.is_harmless = None, False
                 elif self.is_hopeless(error, download.ends_s) or (
                     _is_blocked(error) and not self._is_service_down(http)
                 ):
                     del self.downloads[project]
-                    self._shrink_bytes()
+                    self._shrink_bytes(download.claim.request.get("maxBytes", 0))
                 raise
             finally:
                 http.upload_s = 0.0
