@@ -140,10 +140,10 @@ class Background:
 
         thread, workers, until_s = self.receiver, self._workers, active_s + SHUTDOWN_GRACE_S
         while thread and thread.is_alive() and not has_first_commands():
-            thread.join(0.05)
             if time.monotonic() > max(until_s, limit_s()):
                 workers().receiver.report_interruption("a `connected()` block ended")
                 break
+            thread.join(0.05)
         self.draining.set()
         workers().receiver.abort_downloads()
         while thread and thread.is_alive() and workers().receiver.is_handling:

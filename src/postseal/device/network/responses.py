@@ -267,7 +267,7 @@ def parse(
 
 
 def check_echo(headers: http.client.HTTPMessage, path: str, expected: str, header_nonce: str) -> None:
-    """Raise RequestLost if the response belongs to another request, or the service has not got the whole query."""
+    """Raise RequestLost if the response belongs to another request, or the service received only part of its query."""
     if (echoed := headers.get("postseal-nonce", expected)) == expected:
         _check_query(headers, path)
         return
