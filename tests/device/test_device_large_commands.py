@@ -1,0 +1,205 @@
+"""A large command delays no other project, and its download costs no attempt."""
+
+import threading
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, contextmanager
+from itertools import groupby
+from unittest.mock import Mock
+
+import pytest
+from hostile import answer, between, forward, listening
+from plane import Plane, set_url
+
+from postseal.device import Device, background
+from postseal.device.receiving import claims, receive
+from postseal.device.system import uptime_s
+from until import WAIT_LIMIT_S, until
+
+PROJECTS = ("apollo", "zeus")
+Rewrite = Callable[[bytes, bytes], bytes]
+Proxy = Callable[[Rewrite], AbstractContextManager[None]]
+
+
+@pytest.fixture
+def proxy(plane: Plane, device: Device) -> Proxy:
+    """Passes each request and the service's response to a function. The device gets the function's result."""
+
+    @contextmanager
+    def run(rewrite: Rewrite) -> Generator[None]:
+        with listening(between(plane.url, lambda request: rewrite(request, forward(plane.url, request)))) as port:
+            set_url(device, f"http://127.0.0.1:{port}")
+            yield
+
+    return run
+
+
+@pytest.fixture
+def small_claims(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every command count as large, and claim often during its download."""
+    monkeypatch.setattr(claims, "MIN_CLAIM_BYTES", 100)
+    monkeypatch.setattr(claims, "MAX_CLAIM_BYTES", 100)
+    monkeypatch.setattr(receive, "DOWNLOAD_POLL_S", 0)
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.05)
+    monkeypatch.setattr(receive, "SHARED_WAIT_S", 1)
+
+
+@pytest.mark.usefixtures("small_claims")
+def test_the_download_of_a_large_command_delays_no_other_project(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """On a slow link, all projects waited for the claim's response."""
+    monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 600)
+    is_downloading, may_end, handled = threading.Event(), threading.Event(), list[str]()
+
+    def stall_apollo(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' in response and b"apollo" in response:
+            is_downloading.set()
+            may_end.wait(2 * WAIT_LIMIT_S)
+        return response
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(stall_apollo), device.connected(lambda command: handled.append(command.project)):
+        try:
+            until(is_downloading.is_set)
+            plane.deliver("sensor", project="zeus")
+            until(lambda: handled == ["zeus"], within_s=15)
+            assert device.status().conditions == []
+        finally:
+            may_end.set()
+        until(lambda: plane.states("sensor") == ["delivered"] * 2)
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2
+
+
+@pytest.mark.parametrize("projects", [("apollo",), ("apollo", "zeus")])
+@pytest.mark.usefixtures("small_claims")
+def test_a_stop_during_a_download_releases_the_command(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """The command lost an attempt, and blocked its project until the lease ended."""
+    monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
+    is_downloading, may_end = threading.Event(), threading.Event()
+
+    def stall(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' in response:
+            is_downloading.set()
+            may_end.wait(WAIT_LIMIT_S)
+        return response
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(stall):
+        with device.connected(print):
+            until(is_downloading.is_set)
+            plane.make_due()  # A slow download can outlast its lease.
+        may_end.set()
+    assert plane.query("SELECT stage, attempt_limit FROM queue WHERE tenant = %s") == [("fresh", 9)]
+    assert "interrupted" in [each.code for each in device.status().conditions]
+
+
+@pytest.mark.usefixtures("small_claims")
+def test_a_short_block_waits_for_a_large_command_although_another_has_run(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """Each run handled a small command of another project, and abandoned the download."""
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
+    is_downloading, handled = threading.Event(), list[str]()
+    receiver = device._workers.receiver
+
+    def stall_apollo(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' in response and b"apollo" in response:
+            is_downloading.set()
+            until(lambda: not receiver._call.may_claim)
+            plane.deliver("sensor", project="zeus")  # The block has ended, so this command must not start.
+            monkeypatch.setattr(receiver._keys, "refresh", rounds := Mock())
+            until(lambda: rounds.call_count > 3)
+        return response
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(stall_apollo), device.connected(lambda command: handled.append(command.project)):
+        until(is_downloading.is_set)
+        plane.deliver("sensor", project="zeus")
+        until(lambda: handled == ["zeus"])
+    assert handled == ["zeus", "apollo"]
+
+
+@pytest.mark.parametrize(("transfer_s", "grows"), [(600.0, True), (1e-9, False)])
+@pytest.mark.parametrize("projects", [("apollo",)])
+@pytest.mark.usefixtures("unordered")
+def test_claims_carry_more_bytes_during_a_backlog_only_on_a_fast_link(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, transfer_s: float, grows: bool
+):
+    monkeypatch.setattr(claims, "MIN_CLAIM_BYTES", 100)
+    monkeypatch.setattr(claims, "TRANSFER_S", transfer_s)
+    plane.deliver("sensor", 6)
+    counts = list[int]()
+
+    def count(_request: bytes, response: bytes) -> bytes:
+        counts.append(response.count(b'"envelope"'))
+        return response
+
+    with proxy(count), device.connected(print):
+        until(lambda: plane.states("sensor") == ["delivered"] * 6)
+    assert (max(counts) > 1) == grows
+
+
+@pytest.mark.parametrize(
+    ("situation", "requests"),
+    [("clear", ["download"]), ("cut", ["download", "renew", "download"]), ("throttled", [])],
+)
+@pytest.mark.usefixtures("small_claims")
+def test_a_large_command_takes_few_requests_and_one_attempt(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, situation: str, requests: list[str]
+):
+    monkeypatch.setattr(claims, "BRIEF_FAULT_S", 0)  # As if the download had been slow.
+    monkeypatch.setattr(receive, "RETRY_PAUSE_S", 0.0)
+    seen, at_start = list[str](), list[str]()
+
+    def record(request: bytes, response: bytes) -> bytes:
+        if b'"only"' in request:
+            seen.append("renew" if b'"renew"' in request else "download")
+        return b"" if situation == "cut" and b'"envelope"' in response and "renew" not in seen else response
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(record):
+        if situation == "throttled":
+            device._workers.session.throttled_s = uptime_s()
+        with device.connected(lambda _: at_start.extend(seen)):
+            until(lambda: plane.states("sensor") == ["delivered"])
+    assert [name for name, _ in groupby(at_start)] == requests
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+
+
+@pytest.mark.usefixtures("small_claims")
+def test_a_large_command_that_a_gateway_refuses_is_reported_at_once(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """A short block ended before the second try, so the status blamed the claim and not the command."""
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
+    was_refused = threading.Event()
+
+    def refuse(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' not in response:
+            return response
+        was_refused.set()
+        return answer("403 Forbidden", b"<html>")
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(refuse), device.connected(print):
+        until(was_refused.is_set)
+    assert [each.code for each in device.status().conditions] == ["command_blocked"]
+
+
+@pytest.mark.parametrize(
+    ("failed_bytes", "later_s", "expected"), [(16_384, 0, 400), (200_000, 0, 100), (200_000, 4_000, 400)]
+)
+def test_only_a_failed_batch_lowers_the_bytes_of_claims_for_a_while(
+    device: Device, monkeypatch: pytest.MonkeyPatch, failed_bytes: int, later_s: float, expected: int
+):
+    own = device._workers.receiver._claims
+    monkeypatch.setattr(claims, "uptime_s", lambda: 0.0)
+    own._shrink_bytes(failed_bytes)
+    monkeypatch.setattr(claims, "uptime_s", lambda: later_s)
+    own._adapt_bytes(claims.Claim([Mock(envelope=bytes(200_000))], 60, sent_s=later_s))
+    assert own.max_bytes == expected * 1_000
+    monkeypatch.setattr(claims, "uptime_s", lambda: later_s + claims.SPEED_KNOWN_S)
+    assert own.max_bytes == claims.MIN_CLAIM_BYTES
