@@ -319,30 +319,15 @@ class Device:
                 errors.append(error)
             has_ended.set()
 
-        failure, pause_s, backoff, claimed = None, UPLOAD_POLL_S, Backoff(), report.claimed
-        thread, is_late = _start_upload(upload) if projects else None, threading.Event()
+        failure, claimed = None, report.claimed
+        thread = _start_upload(upload) if projects else None
         try:
             try:
                 first_claim()
             except (Unreachable, OutboxFull, HomeUnusable) as error:
                 failure = error
-            while thread and not has_ended.wait(pause_s):
-                pause_s = UPLOAD_POLL_S
-                is_throttled = system.uptime_s() - self._workers.session.throttled_s < LONGEST_PAUSE_S
-                if self._home.is_locked("receiving") or is_throttled:
-                    continue  # Another receiver serves the commands, or the upload needs all that a rate limit allows.
-                if report.claimed > claimed and self._workers.upkeep.is_running and self._find_unsent():
-                    self._upload_briefly(is_late)  # The thread's sync has ended, but its upkeep may hang.
-                started_s, claimed = time.monotonic(), report.claimed
-                try:
-                    self._receive(handler, wait_s=0, stop=has_ended, report=report, finishes_claim=True)
-                except DeviceError as error:
-                    pause_s += background.pause_after(error, backoff, 1)
-                else:
-                    claim_s, backoff = time.monotonic() - started_s, Backoff()
-                    may_be_aborted = has_ended.is_set() and report.claimed == claimed
-                    failure = failure if may_be_aborted else None
-                    pause_s = 0 if report.claimed > claimed else max(pause_s, claim_s / MAX_CLAIM_SHARE - claim_s)
+            if thread and self._receive_until(has_ended, handler, report, has_claimed=report.claimed > claimed):
+                failure = None
         except BaseException:
             stop.set()
             if thread:  # The sync ends at once, but its thread may still wait for the upkeep.
@@ -351,6 +336,38 @@ class Device:
         if errors:
             raise errors[0]
         return failure
+
+    def _receive_until(
+        self, upload_ended: threading.Event, handler: Handlers, report: ReceiveReport, *, has_claimed: bool
+    ) -> bool:
+        """Poll for commands until the upload ends, and return whether any claim has worked.
+
+        `has_claimed` says whether the previous claim had commands.
+        """
+        pause_s, backoff = UPLOAD_POLL_S, Backoff()
+        has_worked, is_late = False, threading.Event()
+        while not upload_ended.wait(pause_s):
+            is_throttled = system.uptime_s() - self._workers.session.throttled_s < LONGEST_PAUSE_S
+            if self._home.is_locked("receiving") or is_throttled:
+                pause_s = UPLOAD_POLL_S
+                continue  # Another receiver serves the commands, or the upload needs all that a rate limit allows.
+            if has_claimed and self._workers.upkeep.is_running and self._find_unsent():
+                self._upload_briefly(is_late)  # The upload's sync has ended, but its upkeep may hang.
+
+            started_s, claimed_before = time.monotonic(), report.claimed
+            try:
+                self._receive(handler, wait_s=0, stop=upload_ended, report=report, finishes_claim=True)
+            except DeviceError as error:
+                pause_s = UPLOAD_POLL_S + background.pause_after(error, backoff, 1)
+                continue
+            finally:
+                has_claimed = report.claimed > claimed_before
+
+            if has_claimed or not upload_ended.is_set():  # The end of the upload may have prevented the claim.
+                has_worked = True
+            claim_s, backoff = time.monotonic() - started_s, Backoff()
+            pause_s = 0 if has_claimed else max(UPLOAD_POLL_S, claim_s / MAX_CLAIM_SHARE - claim_s)
+        return has_worked
 
     def connected(self, handler: Handlers | None = None) -> background.ConnectedBlock:
         """Send in the background during the block. With `handler`, also handle commands, one per project at a time.
