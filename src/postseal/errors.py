@@ -151,10 +151,14 @@ class PostsealError(Exception):
 
 
 class Refused(PostsealError):
-    """A request was refused. `reason` is stable; `detail` is for people and must not be parsed."""
+    """A request was refused. `reason` is stable; `detail` is for people and must not be parsed.
 
-    def __init__(self, reason: Reason, detail: str = "") -> None:
-        super().__init__(f"{reason}: {detail}" if detail else str(reason))
+    `wire_reason` is the reason as the service sent it. It differs from `reason` if this version does not know it.
+    """
+
+    def __init__(self, reason: Reason, detail: str = "", *, wire_reason: str = "") -> None:
+        self.wire_reason = wire_reason or str(reason)
+        super().__init__(f"{self.wire_reason}: {detail}" if detail else self.wire_reason)
         self.reason = reason
         self.detail = detail
 

@@ -5,12 +5,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hostile import answer, between, listening
+from hostile import answer, between, forward, listening
 from plane import PROJECT, Opened, Plane, send, set_url
 
 from postseal.device import Device, Event
 from postseal.device.sending import outbox, sync
-from postseal.device.sending.batches import Verdict
 from postseal.errors import DeviceError, EventInvalid, Unreachable
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
@@ -72,10 +71,16 @@ def test_events_of_a_new_kind_wait_until_the_device_returns_to_their_project(
     assert opened(home).sync().acknowledged == 1
 
 
-def test_a_refusal_keeps_the_reason_of_a_newer_service():
-    refusal = Verdict(type="/problems/over_quota", reason="over_quota", detail="raise the quota").refusal()
-    assert refusal
-    assert refusal.detail == "over_quota: raise the quota"
+def test_a_refusal_keeps_the_reason_of_a_newer_service(plane: Plane, device: Device):
+    def rename_reason(request: bytes) -> bytes:
+        return forward(plane.url, request.replace(b"gzip", b"none")).replace(b"payload_invalid", b"quota_exhausted")
+
+    define(plane)
+    device.send(KIND, {"celsius": "warm"})
+    with listening(between(plane.url, rename_reason)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.sync().blocked == {PROJECT: "quota_exhausted"}
+    assert ["(quota_exhausted)" in each.text for each in device.status().conditions] == [True]
 
 
 def test_a_sync_fails_if_it_cannot_send_the_events_that_it_has_requeued(

@@ -270,4 +270,4 @@ def _refusal(reason: str, detail: str, doubt: str) -> Refused:
     try:
         return Refused(Reason(reason), detail)
     except ValueError:  # The service is newer than this client.
-        return Refused(Reason.REQUEST_INVALID, f"{reason}: {detail}")
+        return Refused(Reason.REQUEST_INVALID, detail, wire_reason=reason)

@@ -65,7 +65,7 @@ class Verdict(msgspec.Struct, frozen=True, rename="camel"):
             return Refused(Reason(self.reason), printable(self.detail))
         except ValueError:  # A newer service may have more reasons.
             reason = Reason.UNAVAILABLE if self.retryable else Reason.REQUEST_INVALID
-            return Refused(reason, printable(f"{self.reason}: {self.detail}"))
+            return Refused(reason, printable(self.detail), wire_reason=printable(self.reason))
 
 
 def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float) -> tuple[list[Verdict], int]:

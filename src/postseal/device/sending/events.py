@@ -332,7 +332,7 @@ class EventWriter:
         elif action is RefusalAction.REJECT:
             is_unknown = refused.reason is Reason.KIND_UNKNOWN
             detail = (read_member(payload, "data") or {"kind": None}).get("kind") if is_unknown else refused.detail
-            self.database.execute(finish, ["rejected", refused.reason, detail or None, ended_ms, event.number])
+            self.database.execute(finish, ["rejected", refused.wire_reason, detail or None, ended_ms, event.number])
         elif action is RefusalAction.ARRIVED:
             self.database.execute(finish, ["acknowledged", None, None, ended_ms, event.number])
             self.database.execute("UPDATE events SET sequence = -sequence WHERE id = ?", [event.number])

@@ -516,7 +516,7 @@ class Sender:
         beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
         has_other_events = batcher.on_beyond_window(beyond)
         refusals = [verdict.refusal() for verdict in verdicts]
-        reasons = [None if refused is None else refused.reason for refused in refusals]
+        reasons = [None if refused is None else refused.wire_reason for refused in refusals]
         contiguous, highest = max(each.contiguous_through for each in verdicts), max(each.highest for each in verdicts)
         if Reason.BELOW_REPLAY_FLOOR in reasons:
             self._outbox.resume_at(project, highest + 1)
