@@ -5,13 +5,14 @@ import select
 import socket
 import ssl
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 from itertools import repeat
 from pathlib import Path
 from ssl import SSLContext
 
 import pytest
-from hostile import Script, answer, listening, problem, read_request, recording, responding
+from hostile import Script, answer, between, listening, problem, read_request, recording, responding
+from plane import Plane
 from test_device_calls import LOGIN, SECRET, calling, client_of
 
 from certificates import make_authority
@@ -270,3 +271,30 @@ def test_proxy_gets_the_host_in_the_form_of_http(monkeypatch: pytest.MonkeyPatch
 def test_a_proxys_error_page_leaves_the_outcome_unknown(response: bytes, advice: str):
     with calling(responding(response)) as client, pytest.raises(RequestLost, match=advice):
         client.post("/v1/credentials", {})
+
+
+@pytest.mark.parametrize(("status", "is_brief"), [(503, True), (403, False)])
+def test_an_enrolment_outlasts_a_brief_fault_of_the_proxy(
+    plane: Plane,
+    tmp_path: Path,
+    two_addresses: SSLContext,
+    monkeypatch: pytest.MonkeyPatch,
+    status: int,
+    is_brief: bool,
+):
+    refusals = [answer(f"{status} X")]
+
+    def proxy(connection: socket.socket) -> None:
+        read_request(connection)
+        if refusals:
+            connection.sendall(refusals.pop())
+            return
+        connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+        with two_addresses.wrap_socket(connection.dup(), server_side=True) as secured:
+            between(plane.url, lambda _: None)(secured)
+
+    monkeypatch.setattr("postseal.device.enrolment.OUTAGE_WAIT_S", 600.0)
+    monkeypatch.setenv("no_proxy", "other.example")
+    with listening(proxy) as port, nullcontext() if is_brief else pytest.raises(Unreachable, match="status 403"):
+        monkeypatch.setenv("https_proxy", f"127.0.0.1:{port}")
+        plane.enrol(tmp_path / "home", "sensor", url="https://two.example")

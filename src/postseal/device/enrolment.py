@@ -29,6 +29,7 @@ from postseal.device.identity import (
     renewal_time_ms,
 )
 from postseal.device.logs import log, name_projects
+from postseal.device.network.connection import TunnelUnavailable
 from postseal.device.network.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.network.responses import ForeignResponse, Response, advise_on_request, is_outage, naming_request
 from postseal.device.receiving.results import Results, write_waiting
@@ -596,8 +597,10 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
                 raise ForeignResponse(error.status, advice) from None
             if not wait(error.status, None):
                 raise
-        except RequestLost as error:  # The service may have taken the name, and a new home could not get it back.
-            if error.code != Unreachable.code or not wait(HTTPStatus.BAD_GATEWAY, None):
+        except (RequestLost, TunnelUnavailable) as error:
+            # After a lost request, the service may have taken the name, and a new home could not get it back.
+            is_brief = isinstance(error, TunnelUnavailable) or error.code == Unreachable.code
+            if not (is_brief and wait(HTTPStatus.BAD_GATEWAY, None)):
                 raise
 
 

@@ -42,6 +42,7 @@ HANDSHAKE_POLL_S: Final = 0.02
 WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_INTERIM_RESPONSES: Final = 100
+BRIEF_TUNNEL_STATUSES: Final = (429, 500, 502, 503, 504)  # The proxy is overloaded, or cannot reach the service.
 CLIENT_CERTIFICATE_ALERTS: Final = ("TLSV13_ALERT_CERTIFICATE_REQUIRED", "SSLV3_ALERT_BAD_CERTIFICATE")
 TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other subclasses report a broken connection.
 BROKEN_HANDSHAKES: Final = (ssl.SSLError, ConnectionResetError, BrokenPipeError)
@@ -61,6 +62,10 @@ class Offline(Unreachable):
 
 class LoginRefused(Unreachable):
     """A proxy has refused a tunnel with status 407."""
+
+
+class TunnelUnavailable(Unreachable):
+    """A proxy has refused a tunnel with one of BRIEF_TUNNEL_STATUSES."""
 
 
 class _FinalResponse(http.client.HTTPResponse):
@@ -451,9 +456,9 @@ class Connection:
                     raise _proxy_error(problem, remedy, LoginRefused)
                 if response.status != HTTPStatus.OK:
                     problem = f"the proxy {proxy.hostname} does not connect to {target} (status {response.status})"
-                    raise _proxy_error(
-                        problem, "check that the service runs at this address, and that the proxy allows it"
-                    )
+                    remedy = "check that the service runs at this address, and that the proxy allows it"
+                    failure = TunnelUnavailable if response.status in BRIEF_TUNNEL_STATUSES else Unreachable
+                    raise _proxy_error(problem, remedy, failure)
         except (OSError, http.client.HTTPException) as error:
             if _is_from_this_process(error):
                 raise
