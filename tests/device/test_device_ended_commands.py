@@ -127,6 +127,16 @@ def test_a_timeout_says_to_enable_a_disabled_destination(plane: Plane, commands:
         commands.result(command, wait_s=0)
 
 
+@pytest.mark.usefixtures("device")
+def test_cancelling_a_replaced_command_returns_its_status(commands: Commands):
+    """Regression: once the command was settled, a refusal called it expired and warned of an earlier attempt."""
+    replaced, successor = send(commands, replace_key="a"), send(commands, replace_key="a")
+    for _ in range(2):
+        status = commands.cancel(replaced)
+        assert (status.state, status.may_have_run) == ("replaced", False)
+    assert commands.status(successor).state == "pending"
+
+
 def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):
     expiring, cancelled, _ = send(commands, expires_in=60, replace_key="a"), send(commands), send(commands)
     with pytest.raises(CommandTimeout, match="may still run") as raised:

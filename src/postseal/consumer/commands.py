@@ -294,7 +294,8 @@ class Commands:
     def cancel(self, command: str) -> CommandStatus:
         """Cancel a pending command. Check `may_have_run` in the status, because a handler can outlast its lease.
 
-        Raises Refused (`conflict`) if the device holds the lease, or if the command has ended in another way.
+        A cancelled, expired or replaced command keeps its state. The command that replaced it is not cancelled.
+        Raises Refused (`conflict`) if the device holds the lease or has handled the command, or if the command is dead.
         """
         return self._request("POST", f"{_path_of(command)}/cancel", CommandStatus)
 

@@ -568,7 +568,7 @@ async def cancel(connection: Connection, tenant: str, project: str, delivery: UU
 
 
 async def cancel_as(connection: Connection, account: str, tenant: str, project: str, delivery: UUID) -> Cancelled:
-    """Cancel a delivery or an intent, with an audit event. Cancelling a delivery again succeeds.
+    """Cancel a delivery or an intent, with an audit event. A cancelled or expired delivery is no error.
 
     Raises `not_found`, and `conflict` if the delivery is in flight or was settled in another way.
     """
@@ -578,14 +578,11 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
         raise AdminError(Reason.CONFLICT, f"the delivery is being sent: cancel it when this attempt fails. {advice}")
     if outcome is Cancelled.NOT_QUEUED:
         state = (await _require(connection, tenant, [project], delivery)).state
-        if state == "cancelled":
-            return Cancelled.CANCELLED
+        if state in ("cancelled", "expired"):
+            return Cancelled(state)
         if state in ("pending", "delivering"):
             raise AdminError(Reason.CONFLICT, "the delivery was queued during this call: cancel it again")
-        advice = {
-            "dead": "use `postseal dead-letter dismiss`",
-            "expired": "an earlier attempt may still take effect, so check `postseal delivery show`",
-        }.get(state, "nothing is left to cancel")
+        advice = "use `postseal dead-letter dismiss`" if state == "dead" else "nothing is left to cancel"
         raise AdminError(Reason.CONFLICT, f"the delivery is {state} already: {advice}")
     detail = {"delivery": str(delivery), "ended": outcome}
     await record_event(
