@@ -10,7 +10,7 @@ import pytest
 from hostile import answer, between, forward, listening
 from plane import Plane, set_url
 
-from postseal.device import Device, background
+from postseal.device import Command, Device, background
 from postseal.device.receiving import claims, receive
 from postseal.device.system import uptime_s
 from until import WAIT_LIMIT_S, until
@@ -203,3 +203,19 @@ def test_only_a_failed_batch_lowers_the_bytes_of_claims_for_a_while(
     assert own.max_bytes == expected * 1_000
     monkeypatch.setattr(claims, "uptime_s", lambda: later_s + claims.SPEED_KNOWN_S)
     assert own.max_bytes == claims.MIN_CLAIM_BYTES
+
+
+@pytest.mark.usefixtures("unordered", "shared_claim")
+@pytest.mark.parametrize("in_threads", [False, True])
+def test_commands_arrive_one_by_one_if_the_link_cuts_long_responses(
+    plane: Plane, device: Device, proxy: Proxy, in_threads: bool
+):
+    """Regression: each command lost an attempt, and their project waited for a lease."""
+    plane.deliver("sensor", 3)
+    handled = list[Command]()
+    with proxy(lambda _, response: response[:-1] if response.count(b'"envelope"') > 1 else response):
+        for _ in range(5):
+            device._workers.receiver.receive(handled.append, wait_s=0, stop=threading.Event(), in_threads=in_threads)
+    assert [command.sequence for command in handled] == [1, 2, 3]
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 3
+    assert device.status().conditions == []

@@ -16,15 +16,17 @@ A lease that the device never settles costs its command an attempt. These rules 
 8. With `omitLarge`, the service leases a large command but omits it. Its project then downloads it, so a slow link
    delays no other project. If that download breaks or times out at its first try, the claim counts as lost.
 9. A connected device that stops tries to release the commands that it has not received.
+10. If a download of several commands does not get through, the project downloads and settles them one by one.
 
 Only the receiver's main thread claims and renews. Any thread may download.
 """
 
 import math
 import threading
+from collections import Counter
 from collections.abc import Container, Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 from uuid import uuid4
@@ -124,6 +126,8 @@ class Download:
     claim: _SentClaim
     first: Attempt
     ends_s: float  # The end of the lease that the recovery found.
+    count: int = 1  # The commands that have not arrived.
+    is_split: bool = False  # Rule 10
 
 
 class Delay:
@@ -320,7 +324,9 @@ class Claims:
             listing = lost.listing if lost.listing and uptime_s() < lost.listing.last_start_s else self._renew(lost)
             self.lost = None
             ends_s = listing.sent_s + listing.lease_s
-            found = {each.project: Download(lost, each, ends_s) for each in reversed(listing.omitted)}
+            counts = Counter(each.project for each in listing.omitted)
+            firsts = {each.project: each for each in reversed(listing.omitted)}
+            found = {project: Download(lost, first, ends_s, counts[project]) for project, first in firsts.items()}
             self.downloads |= found
             return list(found.values())
         renewed: list[Download] = []
@@ -358,15 +364,19 @@ class Claims:
             return not isinstance(error, HiddenRefusal)
 
     def download(self, download: Download, http: HttpClient) -> Claim | None:
-        """Repeat the lost claim for one project. A failed download stays in `downloads` unless a retry is useless."""
+        """Repeat the lost claim for one project. Return None if a later call must continue, or no lease is left.
+
+        The download stays in `downloads` until all commands have arrived, or a retry is useless.
+        """
         project, backoff, tries, until_s = download.first.project, Backoff(), 0, uptime_s() + BRIEF_FAULT_S
+        request = download.claim.request | {"only": [project]} | ({"limit": 1} if download.is_split else {})
         while not self.stop.is_set():
             # A gateway may hold only the responses with a command, and each timeout here costs the command an attempt.
             # So a download gets more time, unless other downloads need their leases.
             http.upload_s = EXTRA_TIMEOUTS_S[FIRST_EXTENDED_STEP] if len(self.downloads) == 1 else 0.0
             http.flow = "" if http is self._http else project  # Quick claims must not reset this download's timeout.
             try:
-                claim = self._repeat(download.claim.request | {"only": [project]}, http)
+                claim = self._repeat(request, http)
             except Unreachable as error:
                 tries += 1
                 status = error.status if isinstance(error, ForeignResponse) else 0
@@ -381,12 +391,20 @@ class Claims:
                 elif self.is_hopeless(error, download.ends_s) or (
                     _is_blocked(error) and not self._is_service_down(http)
                 ):
-                    del self.downloads[project]
                     self._shrink_bytes(download.claim.request.get("maxBytes", 0))
+                    if download.count > 1 and not download.is_split:
+                        self.downloads[project] = replace(download, is_split=True)
+                        return None
+                    del self.downloads[project]
                 raise
             finally:
                 http.upload_s = 0.0
-            del self.downloads[project]
+            left = [each for each in claim.omitted if each.project == project]
+            if 0 < len(left) < download.count:  # A command that cannot be settled would otherwise arrive forever.
+                ends_s = claim.sent_s + claim.lease_s
+                self.downloads[project] = replace(download, first=left[0], ends_s=ends_s, count=len(left))
+            else:
+                del self.downloads[project]
             self._adapt_bytes(claim)
             return claim if claim.items else None
         return None
