@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -755,3 +756,21 @@ def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(
         finally:
             may_return.set()
         until(lambda: plane.states("sensor") == ["delivered"])
+
+
+def test_a_stop_during_the_pause_after_a_lost_claim_releases_the_command(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "pause_after", pause := Mock(return_value=600))
+
+    def lose(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return UNAVAILABLE if b'"envelope"' in response else response
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, lose)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(print):
+            until(lambda: pause.called)
+    assert plane.query("SELECT stage, attempt_limit FROM queue WHERE tenant = %s") == [("fresh", 9)]

@@ -152,6 +152,8 @@ class Background:
         if self.served.is_set():  # The commands must still be settled.
             until_s = max(self._find_deadline_s(active_s), limit_s())
         _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s)
+        if thread and self.pid == os.getpid():  # A forked child must leave the commands to its parent.
+            workers().receiver.release_missing()
         return active_s
 
     def _find_deadline_s(self, active_s: float) -> float:

@@ -79,6 +79,7 @@ class _Call(Handling):
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
     may_claim: bool = True
+    has_tried_release: bool = False  # A second try would only delay the stop.
     omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
@@ -178,6 +179,12 @@ class Receiver:
         """Try to supersede the current long poll, because the process exits without ending the call."""
         self._claims.end_long_poll()
 
+    def release_missing(self) -> None:
+        """After a stop between two calls, try to release the commands that were claimed but have not arrived."""
+        if (self._claims.lost or self._claims.downloads) and not self._call.has_tried_release:
+            with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):
+                self._claims.release_missing()
+
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.
 
@@ -237,6 +244,7 @@ class Receiver:
                 if not is_interrupted:
                     self._settlements.save()
             if in_threads and stop.is_set():
+                call.has_tried_release = True
                 self._claims.release_missing()
             if is_interrupted or stop.is_set():
                 self._claims.end_long_poll()
