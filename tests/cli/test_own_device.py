@@ -41,10 +41,10 @@ def test_device_syncs_events_and_receives_each_delivery_once(device: Machine, de
     for sequence in (1, 2):
         assert device("send", "heartbeat", HEARTBEAT).text.endswith(f"queued as sequence {sequence} of apollo\n")
     first, second = device("status").text.splitlines()[1:3]
-    assert re.split(" {2,}", first) == ["project", "pending", "last here", "last there"]
-    assert second.split() == ["apollo", "2", "2", "0"]
+    assert re.split(" {2,}", first) == ["project", "pending", "last sequence"]
+    assert second.split() == ["apollo", "2", "2"]
     assert device("sync").text == "sent 2; pending 0\n"
-    assert device("status").text.splitlines()[2].split() == ["apollo", "0", "2", "2"]
+    assert device("status").text.splitlines()[2].split() == ["apollo", "0", "2"]
     data = decide()
     kind = data.pop("kind")
     assert device("receive").text == f"apollo  1  {kind}  {json.dumps(data, separators=(',', ':'), sort_keys=True)}\n"

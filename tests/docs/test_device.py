@@ -30,7 +30,7 @@ BLOCKS: list[tuple[str, str]] = re.findall(
 PROGRAMS = re.findall(r"<!-- part: ([a-z]+\.py) -->", PAGE)
 WAIT_FOR_TEST = 'while not os.path.exists("stopped" if progress < 20 else "ended"): time.sleep(0.02)'
 AGO = re.compile(r"(?<=answered )\d+[sm]|(?<=for )\d+[sm]")
-COUNTS = re.compile(r"(?<=apollo )[1-9]\d* \d+ \d+|(?<=sent )\d+")
+COUNTS = re.compile(r"(?<=apollo )[1-9]\d* \d+|(?<=sent )\d+")
 """Counts that depend on when the service was stopped."""
 
 

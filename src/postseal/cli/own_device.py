@@ -635,8 +635,8 @@ def _print_status(status: Status) -> None:
         else:
             contact = f"answered {age(max(0, since_ms) // 1_000)} ago"
         echo(f"{identity.device} of {identity.tenant}, at {identity.url}, which {contact}")
-    columns = ("project", "pending", "last here", "last there")
-    rows = [(stream.project, stream.pending, stream.next - 1, stream.highest) for stream in status.streams]
+    columns = ("project", "pending", "last sequence")
+    rows = [(stream.project, stream.pending, stream.next - 1) for stream in status.streams]
     print_table([dict(zip(columns, row, strict=True)) for row in rows], columns)
     now_ms, by_advice = time.time_ns() // 1_000_000, dict[str, list[str]]()
     for condition in status.conditions:
