@@ -19,6 +19,7 @@ from postseal.device import Command, Device, Unreachable, background, client
 from postseal.device.receiving import claims
 from postseal.device.receiving.claims import Claim
 from postseal.device.receiving.commands import Handler
+from postseal.device.sending import sender
 from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "zeus")
@@ -401,3 +402,21 @@ def test_a_command_that_arrives_as_the_upload_ends_is_handled(
     plane.deliver("sensor")
     device._upload_while_receiving({"apollo"}, print, report)
     assert (report.handled, plane.states("sensor")) == (1, ["delivered"])
+
+
+@pytest.mark.parametrize("is_slow", [True, False])
+def test_a_run_does_not_wait_again_for_a_stream_check_that_has_stalled(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, is_slow: bool
+):
+    """Regression: each further upload waited twice as long, up to four minutes."""
+    monkeypatch.setattr(sender.Job, "idle_s", 60.0 if is_slow else 30.0)
+    proxy(lambda request: b"" if b"/apollo/streams/" in request else None)
+    plane.deliver("sensor")
+    device.receive(print)
+    set_url(device, plane.url)
+    plane.deliver("sensor")
+    assert device.receive(print).handled == 1
+    assert device.outbox.projects_with_results() == ({"apollo"} if is_slow else set())
+    device._workers.syncer._senders["apollo"]._stalled_until_s = 0.0
+    device.receive(print)
+    assert plane.cursor("sensor") == (2, 2)

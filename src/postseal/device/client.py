@@ -244,6 +244,7 @@ class Device:
         Handlers run in the calling thread, so a slow one delays all projects. `connected()` keeps projects independent.
         A result leaves after its project's earlier events, so a backlog delays the return. Commands that arrive during
         the upload are handled meanwhile. A result that cannot be sent stays in the outbox, and `status` shows why.
+        After a stream check has hung for a minute, calls do not wait for that project's results for another minute.
         About once a minute, the call also sends a status report. The first slow report can delay the return by 45 s.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
@@ -309,6 +310,7 @@ class Device:
 
         Failures become conditions. Returns the error of `first_claim`, unless a later claim has worked.
         """
+        projects = projects - self._workers.syncer.find_stalled_projects()
         stop, has_ended, errors = threading.Event(), threading.Event(), list[BaseException]()
 
         def upload() -> None:

@@ -53,6 +53,7 @@ MIN_LOSSES: Final = 5  # Losses that must depend on the event itself before it i
 LOSS_INTERVAL_S: Final = 720.0  # The shortest time before each of these losses, so that a short fault causes only one.
 MAX_CONTROLS: Final = 16  # The most control requests before each of these losses. They resend a later event.
 TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
+STALL_S: Final = 2 * RESPONSE_TIMEOUT_S  # A request waits this long only after earlier timeouts.
 REJECTED_LOG_INTERVAL_S: Final = 60.0  # The shortest time between two log lines about a project's rejected events.
 MAX_STALLED_PASSES: Final = 3  # A project pauses after more immediate retries in a row that settle nothing.
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
@@ -229,6 +230,7 @@ class Sender:
         self.pruned_at: tuple[Stream, int] | None = None  # The stream and `compared_ms` at the last pruning.
         self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
         self._is_reconcile_due = False
+        self._stalled_until_s = -math.inf
         self._may_skip_pause = True  # No gateway has refused the project's last request.
         self._is_refused = False  # The last reconciliation found no access to the project, or a sequence conflict.
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
@@ -245,6 +247,11 @@ class Sender:
     def is_dormant(self) -> bool:
         """Whether the device has left the project and cannot check its stream. A restored service may allow it."""
         return self._is_refused and self._outbox.has_left(self.project)
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the stream check has recently failed after a long wait. The next check would wait even longer."""
+        return not self.is_reconciled and time.monotonic() < self._stalled_until_s
 
     @property
     def error(self) -> Unreachable | None:
@@ -456,6 +463,8 @@ class Sender:
         try:
             remote = fetch_stream(job.http, self._store, project)
         except RequestLost as error:
+            if job.idle_s >= STALL_S:
+                self._stalled_until_s = time.monotonic() + STALL_S
             problem = f"events wait until the stream check succeeds, because it detects restores: {error.problem}"
             path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
             advice = advise_on_request(error, f"GET {path}", is_sync=True)

@@ -139,6 +139,10 @@ class Syncer:
         ends_s = [pause.until_s for sender in self._senders.values() if (pause := sender.pause)]
         return max(min(ends_s, default=math.inf) - time.monotonic(), 0.0)
 
+    def find_stalled_projects(self) -> set[str]:
+        """Return the projects whose stream check would probably hang."""
+        return {project for project, sender in self._senders.items() if sender.is_stalled}
+
     def end_pauses(self) -> None:
         """Let the next sync try every project at once."""
         self._refusals.paused_until_s = 0.0
