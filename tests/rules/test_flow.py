@@ -173,13 +173,12 @@ def test_a_worker_sends_alone_to_a_slow_receiver_that_takes_one_request_per_paus
 
 
 def test_a_waiting_worker_learns_from_the_sole_workers_successes():
-    """Regression: its rare refusals added up to a block, and its first 503 after a takeover cost an attempt."""
+    """Regression: its rare refusals added up to a block."""
     flow = Flow(16, 0.0)
     for now_s in range(100, 2000, 100):
         flow.on_scanned(now_s, 0, now_s, must_yield=True)
         flow.record(AttemptResult(Code.RATE_LIMITED), began_s=now_s + 20, now_s=now_s + 20)
         assert not flow.is_paused(now_s + 22)
-    assert flow.is_rate_limit(AttemptResult(Code.STATUS_5XX, status=503), 2000, is_ordered=False)
 
 
 def test_rare_random_pauses_do_not_keep_lowering_the_rate():
@@ -665,28 +664,14 @@ def test_the_shared_limit_also_ends_for_a_receiver_that_is_always_slow():
 
 @pytest.mark.parametrize(
     ("success_s", "later_s", "is_ordered", "is_rate_limit"),
-    [(14.0, 20.0, False, True), (2.0, 20.0, False, False), (14.0, 700.0, False, False), (14.0, 20.0, True, False)],
+    [(14.0, 20.0, False, True), (2.0, 20.0, False, False), (14.0, 700.0, False, False), (14.0, 20.0, True, True)],
 )
 def test_a_timeout_soon_after_a_success_that_nearly_timed_out_may_be_a_rate_limit(
     success_s: float, later_s: float, is_ordered: bool, is_rate_limit: bool
 ):
     """`limit_req` of nginx without `nodelay` queues the excess requests, and their timeouts cost attempts."""
     flow, timeout = Flow(16, 0.0), AttemptResult(Code.SEND_TIMEOUT)
-    flow.record(AttemptResult(), began_s=0.0, now_s=success_s)
-    flow.record(AttemptResult(), began_s=success_s, now_s=success_s + 0.1)
+    flow.record(AttemptResult(), began_s=0.0, now_s=success_s, timeout_s=15.0)
+    flow.record(AttemptResult(), began_s=success_s, now_s=success_s + 0.1, timeout_s=15.0)
     flow.record(timeout, began_s=later_s - 15, now_s=later_s)
     assert flow.is_rate_limit(timeout, later_s, is_ordered=is_ordered) == is_rate_limit
-
-
-@pytest.mark.parametrize("failure", [AttemptResult(Code.STATUS_5XX, status=503), AttemptResult(Code.SEND_TIMEOUT)])
-def test_a_restart_ends_the_pause_but_remembers_the_rate_limit(failure: AttemptResult):
-    """After `rotate-secret` or `send-now`, the first requests met the limit again and cost attempts."""
-    old, refusal = Flow(16, 0.0), AttemptResult(Code.RATE_LIMITED, 1.0)
-    old.record(refusal, began_s=0.0, now_s=0.0)
-    old.record(AttemptResult(), began_s=2.0, now_s=16.0)
-    old.record(AttemptResult(Code.RATE_LIMITED, 600.0), began_s=16.0, now_s=16.0)
-    flow = old.restart(17.0, 1)
-    assert flow.room(17.0, 0) > 0
-    flow.record(failure, began_s=17.0, now_s=32.0)
-    assert flow.is_rate_limit(failure, 32.0, is_ordered=False)
-    assert not flow.is_rate_limit(failure, 700.0, is_ordered=False)  # The new URL may be down.

@@ -293,7 +293,7 @@ WITH created AS (
 ), healthy AS (
     INSERT INTO destination_health (tenant, stream) SELECT tenant, stream FROM created
     ON CONFLICT (tenant, stream) DO UPDATE
-    SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success_at = NULL,
+    SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success_at = NULL, limited_at = NULL,
         resumes = destination_health.resumes + 1, paused_until = NULL
 )
 SELECT stream, url, highest, disabled_reason FROM created
@@ -389,7 +389,8 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 # This restarts the three-day failure period. The destination counts as failing until a push succeeds.
 FORGET_FAILURE: LiteralString = """
-UPDATE destination_health SET last_failure_at = NULL WHERE tenant = %(tenant)s AND stream = %(stream)s
+UPDATE destination_health SET last_failure_at = NULL, limited_at = NULL
+WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 HAS_NOT_FAILED: LiteralString = """
 SELECT FROM destination_health WHERE tenant = %(tenant)s AND stream = %(stream)s AND last_failure_at IS NULL

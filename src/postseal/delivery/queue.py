@@ -27,6 +27,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cache
+from math import inf
 from operator import attrgetter
 from typing import Any, Literal, LiteralString, cast
 from uuid import UUID, uuid4
@@ -113,6 +114,8 @@ class Lease(Struct, frozen=True, gc=False):
     """The URL of a push destination at the time of the claim."""
     resumes: int = 0
     """A counter of the destination. It rises when an operator ends a pause or changes the secrets."""
+    limit_age_s: float = inf
+    """The time since the receiver last showed a rate limit to any worker."""
 
     def __repr__(self) -> str:
         return f"Lease({self.delivery}, {self.attempt})"  # Keeps payload, signature and token out of logs.
@@ -169,7 +172,7 @@ WITH limits AS MATERIALIZED (
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(stage)s::text[], %(max_rows)s::bigint[],
                 %(from_us)s::bigint[]) AS w (tenant, stream, stage, max_rows, from_us)
 ), picked AS MATERIALIZED (
-    SELECT w.tenant, w.stream, d.project, d.destination, d.unordered, d.url, h.failing_long, h.resumes, q.*,
+    SELECT w.tenant, w.stream, d.project, d.destination, d.unordered, d.url, h.*, q.*,
            q.expires_at <= statement_timestamp() IS TRUE AS expired,
            q.expires_at <= statement_timestamp() IS TRUE OR q.attempt >= q.attempt_limit AS ends
     FROM limits w
@@ -179,7 +182,8 @@ WITH limits AS MATERIALIZED (
         ORDER BY d.stream LIMIT 1
     ) AS d
     CROSS JOIN LATERAL (
-        SELECT {ongoing_since} <= statement_timestamp() - interval '3 days' IS TRUE AS failing_long, h.resumes
+        SELECT {ongoing_since} <= statement_timestamp() - interval '3 days' IS TRUE AS failing_long, h.resumes,
+               abs(date_part('epoch', statement_timestamp()) - date_part('epoch', h.limited_at)) AS limit_age_s
         FROM destination_health h
         WHERE h.tenant = w.tenant AND h.stream BETWEEN w.stream AND w.stream
           AND h.paused_until > statement_timestamp() IS NOT TRUE
@@ -250,12 +254,12 @@ SELECT NULL AS dead_destination, true AS is_leased,
        c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
        c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long,
        %(token)s::uuid, statement_timestamp() + %(lease)s::interval AS lease_ends,
-       NOT c.unordered, c.traceparent, c.expires_at, c.url, c.resumes
+       NOT c.unordered, c.traceparent, c.expires_at, c.url, c.resumes, coalesce(c.limit_age_s, 'infinity')
 FROM claimed c WHERE c.payload IS NOT NULL
 UNION ALL
 SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
        NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
-       NULL, NULL, NULL, NULL
+       NULL, NULL, NULL, NULL, NULL
 FROM ended e
 """
 _CLAIMED_COLUMNS: LiteralString = """
@@ -347,6 +351,8 @@ class Settlement(Struct, frozen=True, gc=False):
     """The id of a worker that wants to send alone after this success, or 0. See rule 7 of `Flow`."""
     is_ours: bool = False
     """Whether the fault may be on our side. Otherwise a release with an HTTP status is a rate limit."""
+    has_shown_limit: bool = False
+    """Whether this success shows a rate limit. See `Flow.is_rate_limit`."""
 
     def __repr__(self) -> str:
         return f"Settlement({self.stream}, {self.sequence}, {self.verdict})"  # Keeps the token out of logs.
@@ -376,16 +382,16 @@ class Settled(Struct, frozen=True, gc=False):
 SETTLE: LiteralString = """
 WITH presented AS MATERIALIZED (
     SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, a.refund, a.sole_worker,
-           a.ours, d.has_new_url,
+           a.ours, a.limited, d.has_new_url,
            CASE WHEN d.has_new_url THEN 'release' ELSE a.verdict END AS verdict,
            CASE WHEN d.has_new_url THEN NULL ELSE a.code END AS code,
            CASE WHEN d.has_new_url THEN 0 ELSE a.delay_ms END AS delay_ms
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
                 %(token)s::uuid[], %(verdict)s::text[], %(code)s::text[], %(delay_ms)s::bigint[],
                 %(pause_ms)s::bigint[], %(status)s::bigint[], %(failed_url)s::text[], %(refund)s::bigint[],
-                %(sole_worker)s::bigint[], %(ours)s::bigint[])
+                %(sole_worker)s::bigint[], %(ours)s::bigint[], %(limited)s::bigint[])
          AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status, failed_url, refund,
-               sole_worker, ours)
+               sole_worker, ours, limited)
     LEFT JOIN LATERAL (
         SELECT d.url IS DISTINCT FROM a.failed_url AS has_new_url FROM destinations d
         WHERE a.failed_url IS NOT NULL AND d.tenant = a.tenant AND d.stream BETWEEN a.stream AND a.stream
@@ -427,18 +433,18 @@ WITH presented AS MATERIALIZED (
     FROM owned m WHERE m.verdict IN ('retry', 'dead')
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, m.ended, m.delivered, m.last_code, m.pause_ms, h.failing_since AS was_failing_since,
-           {ongoing_since} AS ongoing_since, m.sole_worker,
+           {ongoing_since} AS ongoing_since, m.sole_worker, m.limited,
            m.failed OR {no_recent_success} AS failing
     FROM (
         SELECT tenant, stream, count(*) FILTER (WHERE verdict IN ('delivered', 'dead')) AS ended,
                bool_or(verdict = 'delivered') AS delivered, max(code) AS last_code,
-               nullif(max(pause_ms), 0) AS pause_ms, max(sole_worker) AS sole_worker,
+               nullif(max(pause_ms), 0) AS pause_ms, max(sole_worker) AS sole_worker, max(limited) > 0 AS limited,
                bool_or(verdict <> 'release' OR ours > 0 OR code NOT IN ('status_429', 'status_4xx', 'status_5xx'))
                    AS failed
         FROM (
-            SELECT tenant, stream, verdict, code, pause_ms, sole_worker, ours FROM owned
+            SELECT tenant, stream, verdict, code, pause_ms, sole_worker, ours, limited FROM owned
             UNION ALL
-            SELECT tenant, stream, 'release', code, pause_ms, 0, 0 FROM presented WHERE pause_ms > 0
+            SELECT tenant, stream, 'release', code, pause_ms, 0, 0, 0 FROM presented WHERE pause_ms > 0
         ) AS results
         WHERE verdict <> 'release' OR code IS NOT NULL GROUP BY tenant, stream
     ) AS m
@@ -454,6 +460,7 @@ WITH presented AS MATERIALIZED (
         END,
         last_success_at = CASE WHEN f.delivered THEN clock_timestamp() ELSE h.last_success_at END,
         sole_worker = CASE WHEN f.delivered THEN f.sole_worker ELSE h.sole_worker END,
+        limited_at = CASE WHEN f.limited THEN clock_timestamp() ELSE h.limited_at END,
         last_failure_at = CASE WHEN f.last_code IS NULL THEN h.last_failure_at ELSE clock_timestamp() END,
         last_code = coalesce(f.last_code, h.last_code),
         paused_until = greatest(h.paused_until, clock_timestamp() + f.pause_ms * interval '1 ms')
@@ -488,6 +495,7 @@ async def settle(
         "refund": arrays.int8s([each.is_refunded for each in settlements]),
         "sole_worker": arrays.int8s([each.sole_worker for each in settlements]),
         "ours": arrays.int8s([each.is_ours for each in settlements]),
+        "limited": arrays.int8s([each.has_shown_limit for each in settlements]),
     }
     rows = await _execute(connection, SETTLE, parameters, commit_for=tenant if commit else None)
     return Settled(

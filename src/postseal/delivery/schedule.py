@@ -322,8 +322,8 @@ class Concurrency:
         """Whether enough permits are free to make a claim for the destination worthwhile."""
         destination = due.tenant, due.stream
         # Any change of `resumes` replaces the flow, because a failover can lower it. Pushes in flight keep the old one.
-        if due.resumes and due.resumes != (old := self.get_flow(*destination)).resumes:
-            self._flows[destination] = old.restart(self._clock(), due.resumes)
+        if due.resumes and due.resumes != self.get_flow(*destination).resumes:
+            self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
         # A worker must yield even if it has never pushed to the destination.
         flow = self.get_flow(*destination) if due.sole_worker else self._flows.get(destination)
         if flow:

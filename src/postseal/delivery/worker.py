@@ -71,6 +71,7 @@ class WorkerConfig:
     max_batches: int = 4
     max_pushes: int = 2048
     lease_s: float = 60.0
+    send_timeout_s: float = 15.0
     destination_concurrency: int = 16
     batch_timeout_s: float = 120.0
     stop_grace_s: float = 5.0
@@ -127,6 +128,7 @@ class _Push:
     """None releases the delivery without charging an attempt."""
     paused_until_s: float = -inf
     """The end of the pause that the receiver requested."""
+    has_shown_limit: bool = False
 
 
 @dataclass(eq=False, slots=True)
@@ -511,7 +513,9 @@ class Worker:
                 on_slow.cancel()
             has_failed = not push.attempted.delivered
             self._concurrency.record_duration(*destination, self._clock() - began_s, has_failed=has_failed)
-        if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):
+        pause = flow.record(push.attempted, began_s=began_s, now_s=self._clock(), timeout_s=self._config.send_timeout_s)
+        push.has_shown_limit = push.attempted.delivered and flow.limited_s >= began_s
+        if pause:
             push.paused_until_s = self._clock() + pause.seconds
             if pause.is_first:
                 self._reports.add("paused", lease.destination_path, push.attempted.code)
@@ -577,7 +581,9 @@ class Worker:
             schedule_attempt=lease.schedule_attempt,
             failing_long=lease.failing_long,
             is_ordered=lease.is_ordered,
-            is_rate_limit=push.flow.is_rate_limit(push.attempted, self._clock(), is_ordered=lease.is_ordered),
+            is_rate_limit=push.flow.is_rate_limit(
+                push.attempted, self._clock(), is_ordered=lease.is_ordered, stored_age_s=lease.limit_age_s
+            ),
             backoff=self._config.backoff,
             random=self._chance(),
         )
@@ -593,6 +599,7 @@ class Worker:
             is_refunded=decision.is_refunded,
             sole_worker=self._concurrency.worker_id if sends_alone else 0,
             is_ours=push.attempted.ours,
+            has_shown_limit=push.has_shown_limit,
         )
 
     def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:

@@ -22,7 +22,6 @@ BLOCKED_AFTER_429S = 8  # more 429s without `Retry-After` suggest a block that r
 LONGEST_BLOCKED_PAUSE_S = 120.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 FORGET_LIMIT_S = 7200.0  # how long a 503 counts as a rate limit; it must outlast a delivery's longest backoff
-RELEARN_S = 60.0
 QUEUED_SHARE = 0.5  # a success that took this fraction of the time limit may have waited in a rate limit's queue
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
@@ -68,6 +67,7 @@ class Flow:
     def __init__(self, concurrency: int, now_s: float, resumes: int = 0) -> None:
         self.resumes = resumes
         self.paused_until_s = -inf
+        self.limited_s = -inf  # the time of the latest success that showed a rate limit
         self.sends_alone = False  # stored with each success, so that the other workers yield
         self.shared = SharedLimit(concurrency)
         self._pacer = Pacer(now_s)
@@ -77,25 +77,11 @@ class Flow:
         self._outage_s = 0.0  # the total length of those pauses
         self._untimed_429s = 0  # 429s without `Retry-After` since the last success
         self._paused_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
-        self._limited_s = -inf  # the time of the first success after the latest pause for a refusal
-        self._slowest_s, self._slowest_at_s = 0.0, -inf  # the duration and the time of the slowest recent success
-        self._timeout_s = inf  # the duration of the latest timeout
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
         self._last_success_us: int = 0  # of all workers, on the database's clock
         self._is_accepting = False  # whether that time has changed since the latest pause for a refusal
         self._takeover_s = MIN_TAKEOVER_S  # how long a worker that sends alone may go without a success
         self._yields_until_s = -inf
-
-    def restart(self, now_s: float, resumes: int) -> "Flow":
-        """Return a flow without pauses and limits.
-
-        It keeps the signs of a rate limit, which it may soon meet again. A 503 counts as that limit only for RELEARN_S,
-        because the URL may have changed.
-        """
-        flow = Flow(self._concurrency, now_s, resumes)
-        flow._limited_s = min(self._limited_s, now_s + RELEARN_S - FORGET_LIMIT_S)
-        flow._slowest_s, flow._slowest_at_s = self._slowest_s, self._slowest_at_s
-        return flow
 
     @property
     def is_probing(self) -> bool:
@@ -107,21 +93,20 @@ class Flow:
         """The shortest pause in a long outage. It is not stored, because another worker may be succeeding."""
         return min(OUTAGE_SHARE * self._outage_s, LONGEST_OUTAGE_PAUSE_S)
 
-    def is_rate_limit(self, attempted: AttemptResult, now_s: float, *, is_ordered: bool) -> bool:
-        """Return whether a rate limit may have caused a recorded 503 or timeout.
+    def is_rate_limit(
+        self, attempted: AttemptResult, now_s: float, *, is_ordered: bool, stored_age_s: float = inf
+    ) -> bool:
+        """Return whether a failure is a 503 or a timeout from a receiver that has recently shown a rate limit.
 
-        A 503 qualifies if the receiver recently accepted a request after a pause. Without that success, the 503 may be
-        an outage, in which the attempt limit must apply. An ordered destination forgets the limit sooner: its retries
-        come early, and a bad delivery blocks all later deliveries.
+        A success shows a limit if it follows a refusal's pause, or if it nearly timed out. `stored_age_s` is the time
+        since any worker saw that. Without that success, the failure may be an outage, so the attempt limit applies.
 
-        A timeout qualifies if a recent success nearly timed out too, as happens when a rate limit queues requests.
-        An ordered destination has one request in flight, so it builds no queue.
+        The limit is forgotten sooner where a bad delivery is costly: it hangs, or it blocks an ordered destination.
         """
-        if attempted.code is Code.SEND_TIMEOUT:
-            is_recent = now_s - self._slowest_at_s <= FORGET_PAUSE_S
-            return not is_ordered and is_recent and self._slowest_s >= QUEUED_SHARE * self._timeout_s
-        memory_s = FORGET_PAUSE_S if is_ordered else FORGET_LIMIT_S
-        return attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and now_s - self._limited_s <= memory_s
+        age_s = min(now_s - self.limited_s, stored_age_s)
+        if attempted.status == HTTPStatus.SERVICE_UNAVAILABLE:
+            return age_s <= (FORGET_PAUSE_S if is_ordered else FORGET_LIMIT_S)
+        return attempted.code is Code.SEND_TIMEOUT and age_s <= FORGET_PAUSE_S
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
@@ -141,13 +126,11 @@ class Flow:
         self._end_pause(now_s)
         return self._pacer.schedule(now_s)
 
-    def record(self, attempted: AttemptResult, *, began_s: float, now_s: float) -> Pause | None:
+    def record(self, attempted: AttemptResult, *, began_s: float, now_s: float, timeout_s: float = inf) -> Pause | None:
         """Apply the rules to the result of a request. Returns the pause that the receiver requested, if any."""
         if attempted.delivered:
-            self._on_success(began_s, now_s)
+            self._on_success(began_s, now_s, timeout_s)
             return None
-        if attempted.code is Code.SEND_TIMEOUT:
-            self._timeout_s = now_s - began_s
         saw_success = began_s < self._succeeded_s
         self.shared.on_failure(attempted, began_s, now_s, saw_success=saw_success)
         requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S) if attempted.throttled else 0.0
@@ -182,7 +165,6 @@ class Flow:
             self._yields_until_s = now_s + self._takeover_s if must_yield else -inf
             if must_yield:  # Without own successes, the pauses would keep growing and delay a takeover.
                 self._pauses, self._untimed_429s, self._outage_s = 0, 0, 0.0
-                self._limited_s = now_s  # The other worker has confirmed a rate limit.
         if not self._pacer.is_refused:  # The pause itself causes a backlog.
             self._pacer.has_backlog = waiting_since_us <= self._last_success_us
 
@@ -191,14 +173,11 @@ class Flow:
         if pause_s > LONG_PAUSE_S and not self.is_paused(now_s):
             self.record(AttemptResult(Code.RATE_LIMITED, pause_s), began_s=now_s, now_s=now_s)
 
-    def _on_success(self, began_s: float, now_s: float) -> None:
-        if self._pacer.slowed_s > self._succeeded_s:
-            self._limited_s = now_s
+    def _on_success(self, began_s: float, now_s: float, timeout_s: float) -> None:
+        if self._pacer.slowed_s > self._succeeded_s or now_s - began_s >= QUEUED_SHARE * timeout_s:
+            self.limited_s = now_s
         self._pauses, self._failures, self._untimed_429s, self._succeeded_s = 0, 0, 0, now_s
         self._outage_s = 0.0
-        is_slow = now_s - began_s >= min(self._slowest_s, QUEUED_SHARE * self._timeout_s)
-        if is_slow or now_s - self._slowest_at_s > FORGET_PAUSE_S:
-            self._slowest_s, self._slowest_at_s = now_s - began_s, now_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, self._limit + 1)
         self._pacer.on_success(now_s)

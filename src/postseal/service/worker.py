@@ -131,6 +131,7 @@ def worker_config(settings: Settings) -> WorkerConfig:
     return WorkerConfig(
         max_batches=settings.worker_concurrency,
         lease_s=settings.lease_s,
+        send_timeout_s=settings.send_timeout_s,
         destination_concurrency=settings.destination_concurrency,
         batch_timeout_s=settings.batch_timeout_s,
         stop_grace_s=settings.stop_grace_s,

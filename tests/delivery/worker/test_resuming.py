@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from queueing import NOWHERE, FakeSender, StillClock, answering, batch_worker, make_destination, run_batch, sql
+from queueing import NOWHERE, FakeSender, StillClock, answering, batch_worker, fill, make_destination, run_batch, sql
 
 from fleet import local_operator
 from postseal.database.access import Access
@@ -294,3 +294,30 @@ async def test_a_new_url_restarts_the_retries_of_more_than_one_batch(
     await change_destination(operator, MOVE)
     assert sql(access, "SELECT due_at <= now(), attempt_limit FROM queue") == [(True, 199)] * 5
     assert sql(access, "SELECT count(DISTINCT xmin::text) FROM queue") == [(3,)]  # One transaction for each batch.
+
+
+@pytest.mark.parametrize("failure", [AttemptResult(Code.STATUS_5XX, status=503), AttemptResult(Code.SEND_TIMEOUT)])
+@pytest.mark.parametrize(("is_ordered", "end"), [(False, "time"), (True, "new url")])
+async def test_a_rate_limit_that_one_worker_has_seen_costs_no_attempt_in_another(
+    access: Access, database: Database, operator: Operator, failure: AttemptResult, is_ordered: bool, end: str
+):
+    async def accept(_: PushRequest) -> AttemptResult:
+        clock.now_s += 0 if failure.status else 14
+        return AttemptResult()
+
+    destination, clock = make_destination(access, queued=1), StillClock()
+    sql(access, "UPDATE destinations SET unordered = NOT %s", [is_ordered])
+    first = batch_worker(database, FakeSender(accept), clock=clock)
+    for _ in range(2):
+        first._concurrency.get_flow("acme", destination.stream).record(failure, began_s=clock(), now_s=clock())
+        clock.now_s += 1.5
+    assert (await run_batch(first)).delivered == 1
+    fill(access, destination, 1, limit=1)
+    await send_all_now(operator, PendingDeliveries())
+    assert await run_batch(batch_worker(database, answering(failure))) == Counts(claimed=1, retried=1)
+    if end == "time":
+        sql(access, "UPDATE destination_health SET limited_at = limited_at - interval '121 minutes'")
+    else:
+        await change_destination(operator, MOVE)
+    sql(access, "UPDATE queue SET due_at = now(), attempt_limit = 2")
+    assert await run_batch(batch_worker(database, answering(failure))) == Counts(claimed=1, dead=1)

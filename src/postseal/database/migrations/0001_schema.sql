@@ -617,12 +617,14 @@ CREATE TABLE destination_health (
     resumes         bigint NOT NULL DEFAULT 0,
     -- The random id of the worker with the latest success, if that worker wants to send alone. Otherwise 0.
     sole_worker     bigint NOT NULL DEFAULT 0,
+    -- The latest success that showed a rate limit. For a while, 503s and timeouts then cost no attempt.
+    limited_at      timestamptz,
     PRIMARY KEY (tenant, stream)
 ) WITH (fillfactor = 50);
 GRANT INSERT ON destination_health TO {prefix}_admin;
 GRANT UPDATE (sole_worker) ON destination_health TO {prefix}_delivery;
-GRANT SELECT, UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at, paused_until, resumes)
-    ON destination_health TO {prefix}_admin, {prefix}_delivery;
+GRANT SELECT, UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at, paused_until, resumes,
+    limited_at) ON destination_health TO {prefix}_admin, {prefix}_delivery;
 
 -- Webhook secrets, encrypted with the deployment key. After a rotation the old secret also signs until `sign_until`.
 -- `stream` belongs to a row of `destinations` or of `webhooks`.
