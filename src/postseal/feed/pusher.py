@@ -57,6 +57,8 @@ OUTAGE_FAILURES: Final = 8
 RETRY_GROWTH: Final = 4
 """The factor by which a batch grows after a failure that its size did not cause. Otherwise it grows by a tenth."""
 OUTAGE_STATUSES: Final = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
+LIMIT_STATUSES: Final = (403, 420, 429, 503)
+"""These can mean a rate limit even without `Retry-After`."""
 NOT_SENT: Final = UNREACHABLE | {Code.TLS_FAILED, Code.SECRET_UNUSABLE}
 """The receiver has not seen the batch after these failures, so its size is not their cause."""
 
@@ -330,7 +332,7 @@ def choose(
 IS_DUE: LiteralString = """
 c.position < f.head AND (
     (w.leased_until > now()) IS NOT TRUE
-    AND (w.retry_at > now() AND (c.reader = w.token OR w.last_status IN (403, 420, 429, 503))) IS NOT TRUE
+    AND (w.retry_at > now() AND (c.reader = w.token OR w.is_throttled)) IS NOT TRUE
     OR w.claimed_at > clock_timestamp() + interval '1 minute'
     OR greatest(w.leased_until, w.retry_at) > clock_timestamp() + interval '61 minutes'
 )
@@ -403,7 +405,7 @@ WITH due AS MATERIALIZED (
 )
 UPDATE webhooks w
 SET token = d.token, claimed_at = now(), leased_until = now() + make_interval(secs => %(lease_s)s), retry_at = NULL,
-    batch = CASE WHEN is_retry THEN w.batch ELSE gen_random_uuid() END,
+    is_throttled = false, batch = CASE WHEN is_retry THEN w.batch ELSE gen_random_uuid() END,
     batch_end = CASE WHEN is_retry THEN w.batch_end ELSE d.head END
 FROM due d WHERE w.tenant = %(tenant)s AND w.stream = %(stream)s
 RETURNING w.tenant, w.stream, w.project, w.subscription, w.token, d.position, w.batch, w.batch_end, w.batch_items,
@@ -458,7 +460,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = %(code)s, last_status = %(status)s,
-    slowness = %(slowness)s,
+    slowness = %(slowness)s, is_throttled = %(is_throttled)s,
     failing_since = CASE WHEN %(is_briefly_throttled)s
                               AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                               OR NOT %(is_counted)s AND last_code IS NULL
@@ -513,6 +515,7 @@ async def settle(
     failures = lease.failures + 1 if is_counted else 1
     values["is_counted"] = is_counted
     values["delay_s"] = max(requested_s, BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter
+    values["is_throttled"] = result.throttled or result.status in LIMIT_STATUSES
     values["is_briefly_throttled"] = result.throttled and failures < OUTAGE_FAILURES
     row = await (await connection.execute(BACK_OFF, values)).fetchone()
     if row is None:

@@ -562,9 +562,14 @@ async def test_deleting_a_subscription_leaves_no_secret_that_is_being_created(
         assert owner.execute("SELECT FROM destination_secrets").rowcount == 0
 
 
-@pytest.mark.parametrize(("status", "pushes"), [(500, 1), (429, 0), (503, 0)])
-async def test_a_seek_ends_the_backoff_but_not_the_wait_for_a_rate_limit(project: Project, status: int, pushes: int):
-    async with receiving(response(status, "Retry-After: 1800")) as receiver:
+@pytest.mark.parametrize(
+    ("status", "wait", "pushes"),
+    [(500, "1800", 1), (429, "1800", 0), (503, "1800", 0), (502, "1800", 0), (504, "1800", 0), (502, "", 1)],
+)
+async def test_a_seek_ends_the_backoff_but_not_the_wait_for_a_rate_limit(
+    project: Project, status: int, wait: str, pushes: int
+):
+    async with receiving(response(status, f"Retry-After: {wait}")) as receiver:
         await project.create(receiver)
         await project.pusher.once()
         await project.run(subscriptions.seek_subscription, position=1)

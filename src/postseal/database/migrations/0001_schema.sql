@@ -450,6 +450,8 @@ CREATE TABLE webhooks (
     batch           uuid,
     batch_end       bigint,
     retry_at        timestamptz,
+    -- Whether a rate limit may have caused the wait until `retry_at`.
+    is_throttled    boolean NOT NULL DEFAULT false,
     failures        integer NOT NULL DEFAULT 0,
     failing_since   timestamptz,
     last_code       text,
@@ -466,7 +468,7 @@ GRANT SELECT, INSERT, UPDATE (url, max_items, batch_items, too_large_at, retry_a
     ON webhooks TO {prefix}_admin;
 GRANT SELECT (tenant, project, subscription, failing_since) ON webhooks TO {prefix}_ingest;
 GRANT SELECT, UPDATE (batch_items, token, claimed_at, leased_until, batch, batch_end, retry_at, failures, failing_since,
-    last_code, last_status, last_success_at, slowness, too_large_at) ON webhooks TO {prefix}_delivery;
+    last_code, last_status, last_success_at, slowness, too_large_at, is_throttled) ON webhooks TO {prefix}_delivery;
 -- The pusher reads the feed and moves the cursor.
 GRANT SELECT (tenant, stream, producer) ON streams TO {prefix}_delivery;
 GRANT SELECT ON identities TO {prefix}_delivery;
