@@ -557,6 +557,24 @@ async def settle_if_expired(
     return (await end_listed(connection, EXPIRE_LISTED, tenant, [key])).changed > 0
 
 
+FIND_EXPIRED_HEADS: LiteralString = """
+SELECT w.stream, q.sequence
+FROM unnest(%(streams)s::bigint[]) AS w (stream)
+CROSS JOIN LATERAL (
+    SELECT q.sequence, q.expires_at FROM queue q WHERE q.tenant = %(tenant)s AND q.stream = w.stream
+    ORDER BY q.sequence LIMIT %(rows)s
+) AS q
+WHERE q.expires_at <= statement_timestamp() LIMIT %(rows)s
+"""
+
+
+async def expire_heads(connection: Connection, tenant: str, streams: list[int]) -> int:
+    """Settle a batch of expired deliveries from the front of these queues, and return their number."""
+    values = {"tenant": tenant, "streams": streams, "rows": MAX_STEP_ROWS}
+    keys = await (await execute_indexed(connection, FIND_EXPIRED_HEADS, values)).fetchall()
+    return (await end_listed(connection, EXPIRE_LISTED, tenant, keys)).changed
+
+
 # Tenants share a batch equally. Each tenant then needs a transaction, so a share has at least 100 rows.
 FIND_EXPIRED: LiteralString = """
 WITH due AS MATERIALIZED (

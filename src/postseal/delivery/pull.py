@@ -18,7 +18,7 @@ from msgspec.structs import asdict
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import execute_indexed
-from postseal.delivery import queue
+from postseal.delivery import pending, queue
 from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement, StateChange
 from postseal.delivery.reports import Reports
 from postseal.errors import Reason, Refused
@@ -386,6 +386,9 @@ class PullQueue:
             if claimed.leases or not claimed.ended or self._waiters.has_ended or self._clock() >= deadline_s:
                 # The stream ids are cached, and a restore can give them to another device.
                 return [lease for lease in claimed.leases if lease.destination == caller.device]
+            expire = partial(pending.expire_heads, tenant=caller.tenant, streams=streams)
+            if count := await self._database.transact(expire, tenant=caller.tenant):
+                self._reports.add("expired", caller.tenant, count=count)
 
     async def _claim_once(
         self, number: ClaimNumber, streams: Sequence[int], limit: int, max_bytes: int, token: UUID | None

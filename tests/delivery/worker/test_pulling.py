@@ -351,6 +351,17 @@ async def test_expired_deliveries_do_not_delay_live_deliveries(
     assert stages(access) == {"expired": expired, "leased": 1}
 
 
+async def test_an_ordered_queue_expires_in_batches(access: Access, database: Database, monkeypatch: pytest.MonkeyPatch):
+    """Each transaction settled one or two commands, so the claim ran out of time before it reached a live one."""
+    monkeypatch.setattr("postseal.delivery.pull.CLEANUP_S", LONG_S)
+    destination = pull_destination(access, queued=300)
+    sql(access, "UPDATE destinations SET unordered = false")
+    expire(access)
+    fill(access, destination, 1)
+    assert [each.sequence for each in await pulling_on(database).claim(caller(destination), NUMBER)] == [301]
+    assert sql(access, "SELECT count(*), count(DISTINCT xmin::text) FROM settlements") == [(300, 2)]
+
+
 async def test_a_claim_spends_bounded_time_on_expired_deliveries(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
