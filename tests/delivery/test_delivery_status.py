@@ -145,13 +145,16 @@ def test_a_failed_pull_is_shown_with_its_remedy_and_the_warning(access: Access, 
     assert "may have run" in why
 
 
-def test_a_cancelled_push_warns_only_after_an_attempt(access: Access):
+@pytest.mark.parametrize("end", [Cancelled.CANCELLED, Cancelled.EXPIRED])
+def test_an_ended_push_warns_only_after_an_attempt(access: Access, end: Cancelled):
     orders = new_recipient(access)
     [tried] = orders.publish()
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.SEND_TIMEOUT))
     [untried] = orders.publish()
+    if end is Cancelled.EXPIRED:
+        orders.as_owner("UPDATE queue SET expires_at = now()")
     for delivery in (tried, untried):
-        assert cancelled(orders, delivery) is Cancelled.CANCELLED
+        assert cancelled(orders, delivery) is end
     assert "may have reached the receiver" in str(shown(orders, tried).why)
     assert shown(orders, untried).why is None
 

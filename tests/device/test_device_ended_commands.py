@@ -17,7 +17,7 @@ from postseal.delivery.dead_letters import RedriveAll, RedriveOne, redrive, redr
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
 from postseal.delivery.pending import EXPIRE_LISTED, end_listed
-from postseal.device import Command, Device
+from postseal.device import Command, Device, Reject
 from postseal.errors import AdminError
 from postseal.registry.fields import Request
 from postseal.registry.operation import Operator
@@ -93,6 +93,18 @@ def test_a_broadcast_counts_a_retired_device_as_cancelled(plane: Plane, commands
     plane.retire("sensor")
     shown = plane.operate(show_broadcast, OneBroadcast(PROJECT, broadcast.broadcast))
     assert {state: count for state, count in shown.states.items() if count} == {"cancelled": 1}
+
+
+def test_a_broadcast_counts_replaced_and_rejected_commands(plane: Plane, device: Device, commands: Commands):
+    def reject(_: object) -> None:
+        raise Reject("busy")
+
+    sent = [commands.send_all("heartbeat", beat(number), replace_key="config") for number in (1, 2)]
+    send(commands, 3)  # This signs the broadcasts.
+    device.receive(reject, wait_s=30)
+    for each, expected in zip(sent, ("replaced", "rejected"), strict=True):
+        shown = plane.operate(show_broadcast, OneBroadcast(PROJECT, each.broadcast))
+        assert {state: count for state, count in shown.states.items() if count} == {expected: 1}
 
 
 @pytest.mark.usefixtures("device")

@@ -16,7 +16,7 @@ from msgspec import Meta
 from postseal.database import arrays
 from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import broadcast_queue, pending
-from postseal.delivery.commands import NO_BROADCAST, ExpiresIn, KindName, ReplaceKey, check_kind
+from postseal.delivery.commands import IS_REPLACED, NO_BROADCAST, ExpiresIn, KindName, ReplaceKey, check_kind
 from postseal.delivery.dead_letters import DISMISS_LISTED
 from postseal.delivery.deliveries import AttemptLimit, check_data, operator_outbox, parse_data
 from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
@@ -191,8 +191,8 @@ class RefusedDevice(Result):
 class Broadcast(Result):
     """The progress of a broadcast, with up to 1,000 devices for which the command was not enqueued.
 
-    `states` counts the devices by the state of their delivery. A device without a delivery counts as `waiting` until
-    its command is signed, or as `cancelled`, `expired` or `refused`.
+    `states` counts the devices by the state of their delivery, or as `rejected` or `replaced`. A device without a
+    delivery counts as `waiting` until its command is signed, or as `cancelled`, `expired` or `refused`.
     """
 
     broadcast: str
@@ -209,14 +209,22 @@ SELECT number, kind, idempotency_key, created_at, devices, unknown FROM broadcas
 WHERE tenant = %s AND project = %s AND broadcast = %s
 """
 COUNT_STATES: LiteralString = """
-SELECT CASE WHEN r.code IS NULL THEN {state} WHEN r.code IN ('cancelled', 'expired') THEN r.code ELSE 'refused' END,
+SELECT CASE WHEN r.code IN ('cancelled', 'expired') THEN r.code
+            WHEN r.code IS NOT NULL THEN 'refused'
+            WHEN s.state = 'dead' AND s.code = 'rejected' THEN 'rejected'
+            WHEN {state} = 'expired' AND (
+                SELECT {is_replaced} FROM deliveries v
+                WHERE v.tenant = r.tenant AND v.stream = r.stream AND v.sequence BETWEEN r.sequence AND r.sequence
+                ORDER BY v.sequence LIMIT 1
+            ) THEN 'replaced'
+            ELSE {state} END,
        count(*)
 FROM broadcast_results r
 LEFT JOIN queue q ON q.tenant = ANY (ARRAY[r.tenant]) AND q.stream = r.stream AND q.sequence = r.sequence
 LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[r.tenant]) AND s.stream = r.stream AND s.sequence = r.sequence
 WHERE r.tenant = %(tenant)s AND r.number = %(number)s
 GROUP BY 1
-""".replace("{state}", STATE)
+""".replace("{state}", STATE).replace("{is_replaced}", IS_REPLACED)
 LIST_REFUSED: LiteralString = """
 SELECT d.destination, r.code
 FROM broadcast_results r
@@ -243,7 +251,7 @@ async def describe(
     number, kind, key, created_at, devices, unknown = await _find(connection, tenant, project, broadcast)
     charge(devices / ROWS_PER_PERMIT)
     values = {"tenant": tenant, "number": number, "limit": MAX_REFUSALS_SHOWN}
-    states = dict.fromkeys(("waiting", "refused", *map(str, State)), 0)
+    states = dict.fromkeys(("waiting", "refused", *map(str, State), "rejected", "replaced"), 0)
     states.update(await (await execute_indexed(connection, COUNT_STATES, values)).fetchall())
     states["refused"] += len(unknown)
     states["waiting"] = devices - sum(states.values())
@@ -369,7 +377,7 @@ def _view(broadcast: Document) -> View:
 
 @operation("GET", PATH + "/{broadcast}", command="broadcast show TENANT PROJECT BROADCAST", show=_view)
 async def show_broadcast(operator: Operator, request: OneBroadcast) -> Broadcast:
-    """Show a broadcast's progress, and up to 1,000 refused devices. Replaced commands count as expired."""
+    """Show the progress of a broadcast, and up to 1,000 refused devices."""
     operator.require_no_debt()
     return await describe(operator.connection, operator.tenant, request.project, request.broadcast, operator.charge)
 

@@ -106,6 +106,12 @@ class _ResultEvent(Struct):
 
 
 # Replacing a command makes it expire. It counts as replaced if its successor came before its own expiry.
+IS_REPLACED: LiteralString = """(
+    SELECT n.signed_at < coalesce(v.expires_at, 'infinity') FROM deliveries n
+    WHERE n.tenant = v.tenant AND n.stream = v.stream AND n.replace_key BETWEEN v.replace_key AND v.replace_key
+      AND n.sequence > v.sequence
+    ORDER BY n.replace_key, n.sequence LIMIT 1
+) IS TRUE"""
 # A result can be lost with the device's home, so the wait for it ends three days after the command was delivered.
 # A rejection is an answer by itself. Its result only adds the reason, so that wait ends after ten seconds.
 # A settlement in the future means that the clock went back, which must not prolong the wait for a result.
@@ -116,12 +122,7 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.stream, v.seque
        coalesce(s.code, q.code) AS code, v.signed_at AS created_at, v.expires_at, c.answered_at,
        CASE WHEN octet_length(c.result) <= %(max_bytes)s THEN c.result END AS result,
        coalesce(s.attempt, q.attempt) > 0 OR c.answered_at IS NOT NULL AS may_have_run,
-       (
-           SELECT n.signed_at < coalesce(v.expires_at, 'infinity') FROM deliveries n
-           WHERE n.tenant = v.tenant AND n.stream = v.stream AND n.replace_key BETWEEN v.replace_key AND v.replace_key
-             AND n.sequence > v.sequence
-           ORDER BY n.replace_key, n.sequence LIMIT 1
-       ) IS TRUE AS is_replaced,
+       {is_replaced} AS is_replaced,
        abs(extract(epoch FROM statement_timestamp() - s.settled_at))
            > CASE s.state WHEN 'delivered' THEN 3 * 86400 ELSE 10 END IS TRUE AS is_result_overdue,
        c.answered_at IS NOT NULL AND c.result IS NULL AS is_result_expired,
@@ -147,7 +148,7 @@ LEFT JOIN LATERAL (
 CROSS JOIN LATERAL read_command(v.tenant, d.project, d.destination, v.stream, v.sequence, v.event_identity) AS c
 WHERE d.project = %(project)s AND (d.mode = 'pull' OR v.signed_at < d.created_at)
 ORDER BY d.destination, v.sequence
-""".replace("{state}", STATE)
+""".replace("{state}", STATE).replace("{is_replaced}", IS_REPLACED)
 
 
 async def _read(connection: Connection, tenant: str, project: str, commands: Sequence[str]) -> list[_Row]:
