@@ -452,7 +452,7 @@ def test_an_axis_ends_at_a_round_number():
 
 
 def test_every_failure_code_is_explained():
-    assert rendering.ADVICE_BY_CODE.keys() == {*Code, *EnqueueCode}
+    assert all(rendering.explain(code) != code for code in (*Code, *EnqueueCode))
 
 
 def test_a_refused_broadcast_keeps_its_form_and_input(site: ConsoleSite, tenant: Tenant):

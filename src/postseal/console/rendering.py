@@ -21,7 +21,7 @@ from postseal.console.visit import HIDDEN, NONE, Page, Visit
 from postseal.errors import Reason, Refusal
 from postseal.http.responses import NO_STORE, Header, Response, from_content, problem
 from postseal.registry.fields import from_milliseconds
-from postseal.rules.delivery import ADVICE, ADVICE_BY_STATUS, Code, EnqueueCode
+from postseal.rules.delivery import Code, EnqueueCode, advise
 
 HEADERS: Final[tuple[Header, ...]] = (
     (
@@ -182,13 +182,7 @@ def json_tokens(value: object) -> list[tuple[str | None, str]]:
 
 
 # Explanations never quote the receiver's response, because it can contain secrets.
-ADVICE_BY_CODE: Final[dict[str, str]] = ADVICE | {
-    Code.DNS_FAILED: "the host name was not found: check the URL, and DNS on the sending machine",
-    Code.CONNECT_TIMEOUT: "the connection timed out: check the URL, the network and firewalls",
-    Code.CONNECT_FAILED: "the connection failed: check the URL, and whether the receiver is running",
-    Code.TLS_FAILED: f"the TLS handshake failed: {ADVICE[Code.TLS_FAILED]}",
-    Code.STATUS_3XX: "the receiver sent a redirect, which is not followed: change the URL",
-    Code.STATUS_5XX: "the receiver answered with a server error: see its own log",
+FURTHER_ADVICE: Final[dict[str, str]] = {
     Code.REJECTED: "the device refused the command, which is final: dismiss it, and send a new command",
     Code.INVALID: "the device found the signature, payload or route invalid: see its own log",
     Code.ATTEMPTS_EXHAUSTED: "the worker or the device crashed or hung during the last attempt: see its log",
@@ -205,7 +199,7 @@ ADVICE_BY_CODE: Final[dict[str, str]] = ADVICE | {
 
 def explain(code: str, status: int | None = None) -> str:
     """Return the likely cause of a failure, then its fix."""
-    return ADVICE_BY_STATUS.get(status or 0) or ADVICE_BY_CODE.get(code, code)
+    return advise(code, status) or FURTHER_ADVICE.get(code, code)
 
 
 def status_line(status: int) -> str:

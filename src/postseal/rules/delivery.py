@@ -45,13 +45,13 @@ class Code(StrEnum):
 
 
 ADVICE: Final[dict[str, str]] = {
-    Code.DNS_FAILED: "check the host name in its URL, and DNS on the sending machine",
+    Code.DNS_FAILED: "the host name was not found: check the URL, and DNS on the sending machine",
     Code.ADDRESS_REFUSED: "its address is not allowed; if the address is correct, add it to allowed_cidrs",
-    Code.CONNECT_TIMEOUT: "check its URL, the network and firewalls",
-    Code.CONNECT_FAILED: "check its URL, and whether the receiver is running",
+    Code.CONNECT_TIMEOUT: "the connection timed out: check the URL, the network and firewalls",
+    Code.CONNECT_FAILED: "the connection failed: check the URL, and whether the receiver is running",
     Code.TLS_FAILED: (
-        "check that the URL's port uses TLS, with a valid certificate and without renegotiation; "
-        "for a private CA, set ca_file and restart postseal"
+        "the TLS handshake failed: check that the URL's port uses TLS, with a valid certificate and without "
+        "renegotiation; for a private CA, set ca_file and restart postseal"
     ),
     Code.SEND_TIMEOUT: "the receiver took longer than send_timeout_s: it should store the event and process it later",
     Code.STATUS_3XX: "the receiver has moved: set its new URL with `postseal destination change`",
