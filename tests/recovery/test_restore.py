@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 from collections.abc import Callable, Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -40,6 +41,7 @@ from postseal.recovery.backup import (
 )
 from postseal.recovery.cells import CELL_BITS
 from postseal.recovery.verify import verify
+from until import until
 
 LATEST = migrations()[-1].version
 
@@ -186,6 +188,26 @@ def test_database_in_use_is_refused(taken: Path, access: Access, monkeypatch: py
         owner.execute("INSERT INTO tenants VALUES ('open')")
         with pytest.raises(ArchiveError, match="Stop the service"):
             restore(access, taken, "os:tester")
+
+
+def test_a_restore_waits_for_a_table_in_short_statements(taken: Path, access: Access, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a restore that froze during one long wait kept its other locks for over a minute."""
+    monkeypatch.setattr("postseal.recovery.cells.LOCK_WAIT_MS", 200)
+    waiting = "SELECT waitstart FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+    waiting += " AND waitstart IS NOT NULL"
+    starts = set[object]()
+    with ThreadPoolExecutor(1) as thread, as_owner(access) as owner:
+
+        def release_after_two_waits() -> None:
+            try:
+                until(lambda: starts.update(owner.execute(waiting)) or len(starts) > 1)
+            finally:
+                owner.execute("COMMIT")
+
+        owner.execute("BEGIN; SELECT FROM queue")
+        releasing = thread.submit(release_after_two_waits)
+        assert restore(access, taken, "os:tester").report.holds
+        releasing.result()
 
 
 def test_a_second_restore_names_the_running_one(taken: Path, access: Access, monkeypatch: pytest.MonkeyPatch):

@@ -502,11 +502,9 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
     async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
         with CommitWitness(connection) as witness:
             await connection.execute("BEGIN")
-            await connection.execute(allow_long_work(LOCK_WAIT_MS))
-            try:
-                await connection.execute(f"DROP SCHEMA IF EXISTS {RESTORE_MARKER}")
-            except errors.LockNotAvailable:
-                raise ArchiveError("Another restore into this database is running. Wait for its result.") from None
+            await connection.execute(allow_long_work(min(cells.LOCK_WAIT_MS, LOCK_WAIT_MS)))
+            if not await _retry_while_locked(connection, f"DROP SCHEMA IF EXISTS {RESTORE_MARKER}"):
+                raise ArchiveError("Another restore into this database is running. Wait for its result.")
             await connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
             skipped = await _replace_tables(connection, archive, manifest)
             report = await run_checks(connection)
@@ -541,16 +539,25 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
         return Restored(manifest, connection.info.dbname, missing_logins, fleet_codes, skipped, report)
 
 
+async def _retry_while_locked(connection: Connection, statement: LiteralString | sql.Composed) -> bool:
+    """Return whether a statement got its locks within LOCK_WAIT_MS. Each wait is short, as in `_lock_tables`."""
+    deadline_s = time.monotonic() + LOCK_WAIT_MS / 1000
+    while time.monotonic() < deadline_s:
+        with suppress(errors.LockNotAvailable):
+            async with connection.transaction():
+                await connection.execute(statement)
+            return True
+    return False
+
+
 async def _replace_tables(connection: Connection, archive: Path, manifest: Manifest) -> list[str]:
     """Load the archive's rows, and return the names of its tables and columns that the schema lacks."""
     names: list[str] = [name async for (name,) in await connection.execute(TABLES)]
     tables = sql.SQL(", ").join(sql.Identifier("postseal", name) for name in names)
-    try:
-        await connection.execute(sql.SQL("LOCK TABLE {}").format(tables))
-    except errors.LockNotAvailable:
+    if not await _retry_while_locked(connection, sql.SQL("LOCK TABLE {}").format(tables)):
         raise ArchiveError(
             f"Another session is using the database {connection.info.dbname}. Stop the service, then restore again."
-        ) from None
+        )
     if await (await connection.execute(IN_USE)).fetchone() == (True,):
         raise ArchiveError(NOT_EMPTY.format(connection.info.dbname))
     if missing := set(names) - manifest.rows.keys():
