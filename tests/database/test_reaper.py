@@ -286,6 +286,17 @@ def test_a_migration_sends_each_query_as_one_message(access: Access, tmp_path: P
     assert set(re.findall(r"\tF\t\d+\t(\w+)", (tmp_path / "trace").read_text())) == {"Query"}
 
 
+@pytest.mark.anyio
+async def test_the_reaper_sends_each_query_as_one_message(access: Access, tmp_path: Path):
+    """Regression: after a stall before the Sync message, nothing ended the transaction of an owner's reaper."""
+    async with await connect(access.owner, prepare=False) as connection:
+        with (tmp_path / "trace").open("w") as file:
+            connection.pgconn.trace(file.fileno())
+            await Reaper(access, LOG).check(connection, 0)
+            connection.pgconn.untrace()
+    assert set(re.findall(r"\tF\t\d+\t(\w+)", (tmp_path / "trace").read_text())) == {"Query"}
+
+
 def test_an_outage_is_not_reported_as_a_frozen_process(access: Access, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(module, "CHECK_EVERY_S", 0.01)
     monkeypatch.setattr(module, "connect", attempts := Mock(side_effect=psycopg.OperationalError("Connection refused")))

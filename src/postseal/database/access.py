@@ -20,9 +20,7 @@ import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database import arrays
 from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, refuse_dangling_link, start_or_join
-from postseal.database.exchange import Statement, exchange
 from postseal.database.migrate import (
     Migration,
     check_durability,
@@ -385,21 +383,21 @@ class Reaper:
         async with await connect(conninfo, prepare=self._access.disk is not None) as connection:
             while not (stop.is_set() or connection.is_superseded):
                 await self.check(connection, time.monotonic())
-                if await _fetch(connection, "SELECT true WHERE pg_is_in_recovery()", {}):
+                if await _fetch(connection, "SELECT true WHERE pg_is_in_recovery()"):
                     return  # A pooler keeps the connection open while its server becomes a standby.
                 stop.wait(CHECK_EVERY_S)  # This event loop has no other work.
 
     async def check(self, connection: Connection, now_s: float) -> None:
         """Terminate frozen sessions. Connects as another role only if its transaction was open at the last check."""
         if self._access.disk is not None:
-            parameters = {"prefix": self._access.prefix.encode(), "max_locks": arrays.int8(MAX_LOCKS_PER_LOGIN)}
-            for pid, role, why, _ in await _fetch(connection, TERMINATE_APPLICATIONS, parameters):
+            parameters = {"prefix": self._access.prefix, "max_locks": MAX_LOCKS_PER_LOGIN}
+            for pid, role, why, _ in await _fetch(connection, TERMINATE_APPLICATIONS, **parameters):
                 self._log.warning("database_session_terminated", role=role, backend=pid, why=why)
-        [[is_tracked]] = await _fetch(connection, "SELECT current_setting('track_activities')::boolean", {})
+        [[is_tracked]] = await _fetch(connection, "SELECT current_setting('track_activities')::boolean")
         if not is_tracked:
             advice = "Turn it on in PostgreSQL. Until then, a frozen process may keep its locks."
             self._warn_unchecked(why="track_activities is off", advice=advice)
-        transactions = set(await _fetch(connection, TRANSACTIONS, {}))
+        transactions = set(await _fetch(connection, TRANSACTIONS))
         lasting = transactions if self._transactions is None else transactions & self._transactions
         self._transactions = transactions
         waiting: list[str] = []
@@ -425,9 +423,8 @@ class Reaper:
         """Terminate the frozen sessions of one role. Returns the `position` of each session awaiting its client."""
         role = connection.info.user
         frozen = [position for position, since_s in self._waiting_since_s.items() if now_s - since_s >= FROZEN_AFTER_S]
-        after = arrays.interval(timedelta(seconds=FROZEN_AFTER_S))
-        parameters = {"frozen": arrays.texts(frozen), "service_roles": arrays.texts(list(self._roles)), "after": after}
-        rows = await _fetch(connection, TERMINATE_FROZEN, parameters)
+        after = timedelta(seconds=FROZEN_AFTER_S)
+        rows = await _fetch(connection, TERMINATE_FROZEN, frozen=frozen, service_roles=list(self._roles), after=after)
         for pid, position, is_terminated in rows:
             if is_terminated and position not in self._terminated_s:
                 self._terminated_s[position] = now_s
@@ -439,12 +436,14 @@ class Reaper:
         return [position for _, position, _ in rows]
 
 
-async def _fetch(connection: Connection, query: LiteralString, parameters: dict[str, bytes]) -> list[tuple[Any, ...]]:
-    # Behind a pooler, the session has the default search path. A login's default role cannot see the login's sessions.
-    # Both settings last for one exchange.
-    calls = [
-        Statement(f"{SET_CATALOG_PATH}, pg_catalog.set_config('role', 'none', true)")(),
-        Statement(query)(**parameters),
-    ]
-    _, result = await within_deadline(connection, exchange(connection, calls), CHECK_DEADLINE_S)
-    return result.rows
+async def _fetch(connection: Connection, query: LiteralString, **parameters: object) -> list[tuple[Any, ...]]:
+    """Run a query of the reaper. Only the embedded database's own login prepares it, and needs no precautions."""
+    cursor = connection.cursor()
+    if connection.prepare_threshold is None:
+        # Send one message. No timeout ends a stall between messages, and the service may not end the owner's sessions.
+        cursor = psycopg.AsyncClientCursor(connection)
+        # A pooler's session has the default search path. A login's default role cannot see the login's sessions.
+        query = f"{SET_CATALOG_PATH}, pg_catalog.set_config('role', 'none', true); {query}"
+    await within_deadline(connection, cursor.execute(query, parameters), CHECK_DEADLINE_S)
+    await cursor.set_result(-1)
+    return await cursor.fetchall()
