@@ -3,10 +3,11 @@
 import base64
 import hashlib
 import json
+import socket
 import time
 from collections.abc import Iterator
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, create_autospec
 from uuid import uuid4
 
 import pytest
@@ -17,11 +18,13 @@ import fleet
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.device.identity import SigningKey
+from postseal.limits import RateLimiter
 from postseal.registry import enrolment
 from postseal.registry.devices import new_code
 from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.identity import generate_credential, recovery_code, sign_proof
+from until import until
 
 BURST = 8
 
@@ -148,6 +151,28 @@ def test_reusing_a_code_consumes_a_permit(site: Site) -> None:
     assert [answer.status for answer in answers] == [200] * BURST + [429]
     assert answers[-1].reason == "peer_rate_limited"
     assert enrol(site, wanted(invite(site, "modest"), "modest", ed25519.generate()), peer="192.0.2.6").status == 200
+
+
+def test_an_abandoned_enrolment_pays_for_its_projects(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The rollback leaves the code unused, so each permit could write and undo the rows of a thousand projects."""
+    code, peer, projects = invite(site, "gone"), "192.0.2.20", [f"p{number}" for number in range(20 * BURST)]
+    document = wanted(code, "gone", ed25519.generate())
+    monkeypatch.setattr(
+        RateLimiter, "charge", charge := create_autospec(RateLimiter.charge, side_effect=RateLimiter.charge)
+    )
+    headers = {"content_type": "application/json", "x_forwarded_for": peer}
+    blocked = "SELECT FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+    with as_owner(site.access) as owner:
+        owner.execute("INSERT INTO projects (tenant, project) SELECT 'acme', unnest(%s::text[])", [projects])
+        owner.execute("UPDATE invitations SET projects = %s WHERE device = 'gone'", [projects])
+        with owner.transaction():
+            owner.execute("SELECT FROM projects WHERE project = 'p0' FOR UPDATE")
+            with socket.create_connection(("127.0.0.1", site.port)) as client:
+                client.sendall(request("POST", "/v1/enrolments", json.dumps(document).encode(), **headers))
+                until(lambda: owner.execute(blocked).rowcount)
+            until(lambda: charge.called)
+    assert enrol(site, document, peer=peer).status == 429
+    assert enrol(site, document, peer="192.0.2.21").status == 200
 
 
 @pytest.mark.parametrize("is_fleet", [False, True])

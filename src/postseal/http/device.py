@@ -1,5 +1,6 @@
 """Endpoints for devices: enrolment, renewals, reports, and the tenant's public signing keys."""
 
+import asyncio
 import time
 from typing import Annotated, Literal
 from uuid import UUID
@@ -41,6 +42,7 @@ from postseal.wire.payload import BUILT_IN_KINDS
 from postseal.wire.report import FAULT_PATH, MAX_REPORT_BYTES, REPORT_PATH, DeviceReport, FaultReport, ReportReceipt
 
 MAX_ENROLMENT_BYTES = 4096
+PROJECTS_PER_PERMIT = 10  # For an enrolment whose client has left.
 RATE = Rate(per_s=0.1, burst=60)
 """Renewals per device. The rate is low because each renewal adds a credential or a key, and an audit event."""
 REPORT_RATE = Rate(per_s=1, burst=60)
@@ -223,6 +225,7 @@ class DeviceEndpoints:
         # A valid proof costs a transaction, and a reused code also writes rows. So every attempt takes one of the
         # peer's permits first. The permit is refunded only after an outage or the first use of a code.
         charged = await authenticator.charge(request.peer, proven=digest.hex() if digest and tenant else "")
+        projects: list[str] = []
         try:
             enrolled = await enrolment.enrol(
                 self._service.admin,
@@ -234,7 +237,11 @@ class DeviceEndpoints:
                 overlap_s=settings.rotation_overlap_s,
                 max_pending=settings.max_pending,
                 name=name,
+                on_register=projects.extend,
             )
+        except asyncio.CancelledError:  # The rollback leaves the code unused, so only permits limit this work.
+            authenticator.limiter.charge(charged, len(projects) // PROJECTS_PER_PERMIT)
+            raise
         except Unavailable:
             authenticator.refund(charged)
             raise

@@ -4,6 +4,7 @@ A device can repeat each request if the response is lost. All functions need the
 """
 
 import hashlib
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, LiteralString, NoReturn
@@ -149,10 +150,12 @@ async def enrol(
     max_pending: int,
     overlap_s: int,
     name: str | None = None,
+    on_register: Callable[[list[str]], None] = lambda _projects: None,
 ) -> Enrolled:
     """Exchange a code, an Ed25519 public key and a proof of possession for a device's credential.
 
     `tenant` is the result of `find_tenant`, which verifies the proof. A fleet code needs the device's `name`.
+    `on_register` gets the device's projects before their rows are written.
 
     `max_pending` limits each of the device's pull destinations. If the device's projects change, its other keys and
     credentials end after `overlap_s` seconds. Raises Unavailable, and Refused `enrolment_refused` with the same message
@@ -175,6 +178,7 @@ async def enrol(
         if is_repeat:
             await _check_repeat(connection, invitation, keyid, proof_hash)
         else:
+            on_register(projects)
             await _register(connection, invitation, public_key, max_pending, overlap_s)
 
         # The credential covers only the invitation's projects. An earlier credential stays valid, or else a replayed
