@@ -237,10 +237,17 @@ def test_children_stop_gracefully_when_the_supervisor_is_killed(access: Access) 
     device = enrol(access)
     with serving(access, 2) as (service, port, _, err), in_flight(access, device, port) as release:
         children = children_of(service)
+        for child in children:
+            os.kill(child, signal.SIGSTOP)  # Nobody else would resume or kill a stopped child.
         service.kill()
         service.wait(DEADLINE_S)
+        try:
+            until(lambda: sum(map(lives, children)) < 2)  # The idle child uses CPU time to exit.
+        except BaseException:
+            for child in filter(lives, children):
+                os.kill(child, signal.SIGKILL)
+            raise
         until(lambda: not is_open(port))
-        until(lambda: sum(map(lives, children)) < 2)  # The idle child uses CPU time to exit.
         [busy] = filter(lives, children)
         before_s = cpu_s(busy)
         time.sleep(WATCHED_S)
@@ -248,6 +255,21 @@ def test_children_stop_gracefully_when_the_supervisor_is_killed(access: Access) 
         assert release() == 201
         until(lambda: not any(lives(child) for child in children))
         assert "Traceback" not in "".join(err.rest())
+
+
+HUNG_CHILD = """
+import threading
+from postseal.cli import supervisor
+supervisor.SHUTDOWN_S = supervisor.KILL_DELAY_S = 0
+supervisor.metrics.share_as = lambda _: None
+supervisor.open_access = lambda *_, **__: threading.Event().wait()
+supervisor.run_child()
+"""
+
+
+def test_a_hung_child_exits_when_the_supervisor_is_gone() -> None:
+    command = [sys.executable, "-c", HUNG_CHILD, "0", "0"]
+    assert subprocess.run(command, input=b'{"worker":false}', check=False, timeout=DEADLINE_S).returncode == 143
 
 
 def test_killed_child_is_replaced_without_loss_or_duplicates(access: Access) -> None:

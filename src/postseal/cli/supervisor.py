@@ -7,11 +7,15 @@ database's latest timeline, which the supervisor passes to each new child, so th
 """
 
 import asyncio
+import ctypes
 import os
 import shutil
+import signal
 import socket
 import sys
 import tempfile
+import threading
+import time
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
@@ -59,6 +63,7 @@ KILL_DELAY_S = 2.0  # Time for a child to log its own shutdown timeout and exit,
 METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
 METRICS_BYTES = 1 << 19  # The room for one child's metrics files.
+PR_SET_PDEATHSIG = 1  # Selects the signal that Linux sends to a process when its parent dies.
 CHILD_PROGRAM = "from postseal.cli import child_main; child_main()"
 
 _log = structlog.get_logger()
@@ -304,6 +309,19 @@ def _remove_stale_metrics(parent: Path) -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
+def _exit_with_supervisor(timeout_s: float) -> None:
+    """End this child even if it is stopped or hangs when the supervisor is killed. The child would keep the port."""
+
+    def exit_after_timeout() -> None:
+        os.read(sys.stdin.fileno(), 1)  # The supervisor sends nothing more, so this waits until the pipe closes.
+        time.sleep(timeout_s + 2 * KILL_DELAY_S)  # A living supervisor acts first, because it logs the timeout.
+        os._exit(FORCED_EXIT_CODE)
+
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGCONT))
+    threading.Thread(target=exit_after_timeout, name="shutdown-deadline", daemon=True).start()
+
+
 def run_child() -> None:
     """Serve on the inherited sockets until standard input closes."""
     sys.stderr = SecretFilter(sys.stderr)
@@ -315,6 +333,7 @@ def run_child() -> None:
     metrics.share_as(number)
     settings = msgspec.json.decode(line, type=Settings)
     logs.configure(settings.log_level)
+    _exit_with_supervisor(shutdown_timeout_s(settings))
 
     def send_heartbeats() -> None:
         with suppress(BrokenPipeError, BlockingIOError):  # The supervisor may be gone or frozen.
