@@ -262,6 +262,19 @@ def test_overlapping_redrives_delay_only_the_sweep_of_their_tenant(access: Acces
     assert swept(access) == Swept(1, "")
 
 
+def test_a_flood_of_redrives_for_unknown_deliveries_delays_no_sweep(access: Access):
+    """The transaction stays open, as one always does in a flood."""
+    add_payloads(access, "acme", 1)
+    add_payloads(access, "beta", 2)
+
+    async def sweep_during_redrives(connection: Connection) -> Swept:
+        for number in range(24):
+            assert await redrive_one(connection, "acme", "apollo", UUID(int=number), budget=2) is None
+        return await asyncio.to_thread(swept, access)
+
+    assert transact(access, sweep_during_redrives, Part.ADMIN) == Swept(3, "")
+
+
 def test_redrive_waits_for_the_current_batch(access: Access):
     orders = new_recipient(access)
     [delivery] = orders.kill()
