@@ -62,3 +62,11 @@ def test_an_empty_identity_is_not_replaced_by_a_random_one(cli: Cli, tmp_path: P
     (key := tmp_path / "key.pem").write_bytes(ed25519.seed_to_pem(ed25519.generate()))
     sealed = cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, option, "").text
     assert json.loads(unwrap(sealed.strip().encode()).payload)[member] == ""
+
+
+def test_json_that_repeats_a_member_is_refused(cli: Cli, tmp_path: Path) -> None:
+    key, data = tmp_path / "key.pem", '{"kind": "acme.job", "job": {"id": 1, "id": 2}}'
+    key.write_bytes(ed25519.seed_to_pem(ed25519.generate()))
+    assert "repeated" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", data).err
+    assert "repeated" in cli("kind", "infer", data).err
+    assert "repeated" in cli("delivery", "enqueue", "acme", "main", "orders", "--data", data).err

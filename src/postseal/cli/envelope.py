@@ -7,13 +7,12 @@ import uuid
 from pathlib import Path
 from typing import Annotated, Any
 
-import msgspec
 from typer import Argument, Option, Typer
 
 from postseal.cli.output import echo, one_line_errors, print_json, print_record
 from postseal.errors import AdminError, Reason
 from postseal.wire import ed25519
-from postseal.wire.envelope import canonical_json, sign_payload, unwrap, wrap
+from postseal.wire.envelope import canonical_json, parse_object, sign_payload, unwrap, wrap
 from postseal.wire.payload import parse_payload
 
 app = Typer()
@@ -81,9 +80,9 @@ def open_envelope(
 
 def _parse_data(data: str) -> dict[str, Any]:
     try:
-        return msgspec.json.decode(data, type=dict[str, Any])
+        return parse_object(data)
     except (ValueError, RecursionError):
-        raise AdminError(Reason.REQUEST_INVALID, "--data must be one JSON object") from None
+        raise AdminError(Reason.REQUEST_INVALID, "--data must be one JSON object without repeated members") from None
 
 
 def _heartbeat() -> dict[str, Any]:

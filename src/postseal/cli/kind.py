@@ -1,13 +1,13 @@
 """`postseal kind infer`, which runs its operation's code without a database."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
-import msgspec
 from typer import Argument, Option, Typer
 
 from postseal.cli.output import echo, one_line_errors
 from postseal.errors import AdminError, Reason
 from postseal.registry.kinds import DEFAULT_KIND, Examples, format_schema
+from postseal.wire.envelope import parse_object
 from postseal.wire.payload import CUSTOM_KIND
 
 app = Typer()
@@ -23,8 +23,9 @@ def infer(
     if not CUSTOM_KIND.fullmatch(kind):
         raise AdminError(Reason.REQUEST_INVALID, "--kind needs a lower-case name with a dot, such as acme.reading")
     try:
-        request = Examples([msgspec.json.decode(each, type=dict[str, Any]) for each in examples], kind)
+        request = Examples([parse_object(each) for each in examples], kind)
     except (ValueError, RecursionError):
-        raise AdminError(Reason.REQUEST_INVALID, 'expected a JSON object, such as {"celsius": 21.5}') from None
+        problem = 'expected a JSON object without repeated members, such as {"celsius": 21.5}'
+        raise AdminError(Reason.REQUEST_INVALID, problem) from None
     for line in format_schema({"schema": request.infer()}):
         echo(line)

@@ -25,7 +25,7 @@ from postseal.registry.fields import Id, IdempotencyKey, ProjectId, Request, Res
 from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
 from postseal.rules.delivery import ADVICE, ADVICE_BY_STATUS, MAX_TRIES, Code
 from postseal.settings import MAX_ATTEMPTS
-from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, decode_json
+from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, parse_object
 
 MAX_ATTEMPTS_SHOWN = 100
 PATH = "/v1/admin/projects/{project}/deliveries"
@@ -67,9 +67,9 @@ class DestinationName(Request):
 def parse_data(text: str) -> dict[str, Any]:
     """Parse a JSON object from the command line. Raises ValueError."""
     try:
-        return decode_json(text, dict[str, Any])
+        return parse_object(text)
     except (ValueError, RecursionError):
-        raise ValueError('expected a JSON object, such as {"kind":"acknowledgement",…}') from None
+        raise ValueError('expected a JSON object without repeated members, such as {"kind":"heartbeat",…}') from None
 
 
 def check_data(data: dict[str, Any] | None) -> None:

@@ -12,6 +12,7 @@ escapes, except for some numbers. Keys and proofs are unpadded base64url.
 import base64
 import binascii
 import hashlib
+import json
 import math
 import re
 from decimal import Decimal
@@ -187,6 +188,17 @@ def decode_json(raw: bytes | str, schema: Any = Any) -> Any:
     msgspec alone takes a hundred times longer for a number such as 1e308 than for others, and would stall the process.
     """
     return _decoder(schema).decode(raw)
+
+
+def parse_object(text: str) -> dict[str, Any]:
+    """Decode a JSON object that a person wrote. Raises like `decode_json`, and ValueError for a repeated member."""
+
+    def require_unique(members: list[tuple[str, object]]) -> None:
+        if len(dict(members)) < len(members):
+            raise ValueError("a member is repeated")
+
+    json.loads(text, object_pairs_hook=require_unique)  # msgspec keeps the last value, but is otherwise stricter.
+    return decode_json(text, dict[str, Any])
 
 
 @cache
