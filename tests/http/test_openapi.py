@@ -155,6 +155,12 @@ def test_document_is_valid_openapi_3_1(document: dict[str, Any]) -> None:
         Draft202012Validator.check_schema(schema)
 
 
+def test_the_expected_tenant_is_a_parameter_of_every_admin_route(document: dict[str, Any]) -> None:
+    for path, item in document["paths"].items():
+        for operation in item.values() if path.startswith("/v1/admin/") else ():
+            assert ("expectedTenant", "query") in [(each["name"], each["in"]) for each in operation["parameters"]]
+
+
 def test_problem_schema_lists_every_reason(document: dict[str, Any]) -> None:
     """Each reason, except for a wrong method, also appears in the responses of some call."""
     schemas = document["components"]["schemas"]
@@ -596,7 +602,10 @@ def bad_requests(world: World, method: str, path: str, operation: dict[str, Any]
     elif "nobody" in path or "A" * 43 in path or "/revoke" in path:
         yield 404, request(method, path, credential=credential)
     for parameter in operation.get("parameters", []):
-        if parameter["in"] == "query":
+        if parameter["name"] == "expectedTenant":
+            if not media_type:  # The body is checked first.
+                yield 404, request(method, f"{path}?expectedTenant=nobody", credential=credential)
+        elif parameter["in"] == "query":
             yield 400, request(method, f"{path}?{parameter['name']}=%00", credential=credential)
             if parameter["name"] in ("project", "device"):
                 yield 404, request(method, f"{path}?{parameter['name']}=nobody", credential=credential)

@@ -21,6 +21,7 @@ from postseal.http.responses import Problem, Response, from_content, status_of
 from postseal.http.routing import JSON, PATH_TYPES, SCHEMAS, Content, Route, public_route
 from postseal.http.streams import ITEM_TYPES
 from postseal.registry.fields import Id
+from postseal.registry.operation import TENANT_HEADER, TENANT_PARAMETER
 from postseal.wire.payload import Kinds, envelope_schema, payload_schema
 
 Json = dict[str, Any]
@@ -146,6 +147,8 @@ def _parameters(route: Route) -> Iterator[Json]:
             if "$ref" in rule:
                 rule.update(definitions[rule.pop("$ref").rpartition("/")[2]])
             yield {"name": name, "in": location, "required": name in schema["required"], "schema": rule}
+            if name == TENANT_HEADER:
+                yield {"name": TENANT_PARAMETER, "in": "query", "required": False, "schema": rule}
 
 
 def _responses(route: Route) -> dict[int, Json]:

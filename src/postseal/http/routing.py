@@ -384,7 +384,7 @@ def _single_values(schema: type[Struct], get_all: Callable[[str], list[str]]) ->
 
 _TENANT_HELP: Final = (
     "Refuse the request unless the credential is for this tenant."
-    f" Repeat it in the query parameter `{TENANT_PARAMETER}`, because a proxy may remove this header."
+    f" Send both `{TENANT_HEADER}` and `{TENANT_PARAMETER}`, because a proxy may remove one."
 )
 
 
