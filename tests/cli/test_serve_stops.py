@@ -258,8 +258,15 @@ def test_children_stop_gracefully_when_the_supervisor_is_killed(access: Access) 
 
 
 HUNG_CHILD = """
-import threading
+import os, threading
 from postseal.cli import supervisor
+start = threading.Thread.start
+def start_with_nonblocking_input(thread):  # The event loop changes the pipe in the same way.
+    os.set_blocking(0, False)
+    start(thread)
+    thread.join(0.1)
+    print(flush=True)
+threading.Thread.start = start_with_nonblocking_input
 supervisor.SHUTDOWN_S = supervisor.KILL_DELAY_S = 0
 supervisor.metrics.share_as = lambda _: None
 supervisor.open_access = lambda *_, **__: threading.Event().wait()
@@ -269,7 +276,14 @@ supervisor.run_child()
 
 def test_a_hung_child_exits_when_the_supervisor_is_gone() -> None:
     command = [sys.executable, "-c", HUNG_CHILD, "0", "0"]
-    assert subprocess.run(command, input=b'{"worker":false}', check=False, timeout=DEADLINE_S).returncode == 143
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as child:
+        try:
+            child.stdin.write(b'{"worker":false}\n[]\n')  # The settings and the known timelines.
+            child.stdout.readline()
+            child.stdin.close()
+            assert child.wait(DEADLINE_S) == 143
+        finally:
+            child.kill()
 
 
 def test_killed_child_is_replaced_without_loss_or_duplicates(access: Access) -> None:

@@ -9,6 +9,7 @@ database's latest timeline, which the supervisor passes to each new child, so th
 import asyncio
 import ctypes
 import os
+import select
 import shutil
 import signal
 import socket
@@ -313,7 +314,7 @@ def _exit_with_supervisor(timeout_s: float) -> None:
     """End this child even if it is stopped or hangs when the supervisor is killed. The child would keep the port."""
 
     def exit_after_timeout() -> None:
-        os.read(sys.stdin.fileno(), 1)  # The supervisor sends nothing more, so this waits until the pipe closes.
+        select.select([sys.stdin], [], [])  # The supervisor sends nothing more, so this waits until the pipe closes.
         time.sleep(timeout_s + 2 * KILL_DELAY_S)  # A living supervisor acts first, because it logs the timeout.
         os._exit(FORCED_EXIT_CODE)
 
