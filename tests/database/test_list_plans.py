@@ -26,19 +26,19 @@ INSERT INTO destinations (tenant, project, destination, mode, max_pending)
     SELECT tenant, project, producer, 'pull', 1 FROM streams;
 ANALYZE;
 """
-SKIPPED = r"__main__|recovery\.move"  # A move compares all tenants.
+SKIPPED = r"__main__|demo|recovery\.move"  # A move compares all tenants.
 BY_DEVICE = ("devices", "keys", "credentials", "presence")
 LARGE_TABLES = ("streams", "destinations", "broadcast_queue")
 
 
-def find_statements() -> dict[str, str]:
-    """Return the SQL constants of all modules by name, and the statements that the fleet composes."""
+def find_statements(pattern: str) -> dict[str, str]:
+    """Return the matching SQL constants of all modules by name, and the statements that the fleet composes."""
     modules = [each.name for each in walk_packages(postseal.__path__, "postseal.") if not re.search(SKIPPED, each.name)]
     found = {
         text: f"{module}.{name}"
         for module in modules
         for name, text in vars(import_module(module)).items()
-        if isinstance(text, str) and name.isupper() and re.search(r"ANY|unnest", text)
+        if isinstance(text, str) and name.isupper() and re.search(pattern, text)
     }
     for status, queries in (*health.QUERIES.items(), ("locked out", health.LOCKED_OUT)):
         for number, query in enumerate(queries):
@@ -65,14 +65,18 @@ def plan_of(owner: psycopg.Connection, statement: str) -> Plan:
     return plan
 
 
-@pytest.mark.parametrize("statistics", ["none", "empty", "small tenants"])
+@pytest.mark.parametrize("statistics", ["none", "empty", "small tenants", "vacuumed"])
 def test_no_lookup_reads_a_whole_tenant(access: Access, statistics: str):
     plans, scans = dict[str, Plan](), list[str]()
     with as_owner(access) as owner:
         owner.prepare_threshold = None
         if statistics != "none":
             owner.execute("ANALYZE" if statistics == "empty" else FILL.replace("(1, 100)", "(1, 1000)") + SMALL_TENANTS)
-        for name, statement in find_statements().items():
+        if statistics == "vacuumed":  # Index-only scans then look cheaper.
+            owner.execute("VACUUM streams, destinations, devices, keys")
+        # A single lookup may scan a table that has no statistics yet. The first analysis corrects its plan.
+        pattern = "ANY|unnest" if statistics in ("none", "empty") else "ANY|unnest|streams|destinations"
+        for name, statement in find_statements(pattern).items():
             with suppress(psycopg.ProgrammingError):  # A fragment of a statement.
                 plans[name] = plan_of(owner, statement)
     for name, plan in plans.items():

@@ -40,8 +40,12 @@ UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), 
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 RETIRE_STREAM: LiteralString = "UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND stream = %(stream)s"
+# The condition on the length allows the index `streams_by_device`.
+READ_STREAMS: LiteralString = COLUMNS + "WHERE tenant = %s AND producer = %s AND length(producer) > 0"
 RETIRE: LiteralString = """
-WITH retired AS (UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s)
+WITH retired AS (
+    UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s AND length(producer) > 0
+)
 UPDATE devices SET retired_at = clock_timestamp() WHERE tenant = %(tenant)s AND device = %(device)s
 """
 # Cancelling reads all of the tenant's intents for each project, so one scan first finds the projects that need it.
@@ -103,7 +107,7 @@ async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_
     """
     device = request.device
     is_active = not (await lock_with_streams(operator, device)).retired
-    rows = await operator.connection.execute(COLUMNS + "WHERE tenant = %s AND producer = %s", (operator.tenant, device))
+    rows = await operator.connection.execute(READ_STREAMS, (operator.tenant, device))
     streams = [stream_of(row) async for row in rows]
     with_gaps = [stream for stream in streams if stream.cursor.gap_count and not stream.retired]
     totals = accumulate(stream.cursor.gap_count for stream in with_gaps)

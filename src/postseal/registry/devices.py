@@ -40,9 +40,13 @@ EXISTS: LiteralString = "SELECT FROM devices WHERE tenant = %(tenant)s AND devic
 LOCK: LiteralString = """
 SELECT account, retired_at IS NOT NULL FROM devices WHERE tenant = %s AND device = %s FOR NO KEY UPDATE
 """
-# In the same order as group commits, to avoid deadlocks.
+# In the same order as group commits, to avoid deadlocks. The condition on the length allows `streams_by_device`.
 LOCK_STREAMS: LiteralString = """
-SELECT stream FROM streams WHERE tenant = %s AND producer = %s ORDER BY stream FOR NO KEY UPDATE
+SELECT stream FROM streams WHERE tenant = %s AND producer = %s AND length(producer) > 0
+ORDER BY stream FOR NO KEY UPDATE
+"""
+ALL_PROJECTS: LiteralString = """
+SELECT project FROM streams WHERE tenant = %s AND producer = %s AND length(producer) > 0 ORDER BY project
 """
 
 
@@ -54,15 +58,14 @@ async def lock(connection: Connection, tenant: str, device: str) -> StoredDevice
 
 async def projects_of(connection: Connection, tenant: str, device: str) -> list[str]:
     """List the projects in which a device has a stream, even a retired one."""
-    cursor = await connection.execute(
-        "SELECT project FROM streams WHERE tenant = %s AND producer = %s ORDER BY project", (tenant, device)
-    )
+    cursor = await connection.execute(ALL_PROJECTS, (tenant, device))
     return [project for (project,) in await cursor.fetchall()]
 
 
 CURRENT_PROJECTS: LiteralString = """
 SELECT s.project FROM devices d JOIN streams s ON s.tenant = d.tenant AND s.producer = d.device
 WHERE d.tenant = %s AND d.device = %s AND s.project <> ALL (d.left_projects)
+  AND length(s.producer) > 0
 """
 
 

@@ -315,7 +315,8 @@ CREATE TABLE streams (
 ) WITH (fillfactor = 50);
 ALTER TABLE streams ADD PRIMARY KEY (tenant, stream);
 -- The condition is always true. Only a statement that repeats it can use the index, so other plans do not change.
-CREATE INDEX streams_by_device ON streams (tenant, producer) WHERE length(producer) > 0;
+-- Without `project`, the planner would prefer an index-only scan of the whole tenant after a vacuum.
+CREATE INDEX streams_by_device ON streams (tenant, producer, project) WHERE length(producer) > 0;
 GRANT SELECT, INSERT, UPDATE (retired, floor, contiguous, highest, above) ON streams TO {prefix}_admin;
 GRANT SELECT, UPDATE (contiguous, highest, above) ON streams TO {prefix}_ingest;
 
