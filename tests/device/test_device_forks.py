@@ -350,7 +350,8 @@ from postseal.device.storage import store
 from postseal.device import system
 device, sys.unraisablehook = Device(home), id
 def interrupt(frame, event, _):
-    if event in ("call", "c_return") and frame.f_code.co_name.endswith("_fork") and next(points) == chosen:
+    is_our_hook = frame.f_code.co_name.endswith("_fork") and frame.f_globals["__name__"].startswith("postseal.")
+    if event in ("call", "c_return") and is_our_hook and next(points) == chosen:
         raise KeyboardInterrupt
 def use():
     with store._stores_lock, system._fork_gate:
@@ -454,3 +455,27 @@ def test_a_child_does_not_wait_for_its_parents_handler(plane: Plane, home: Path)
     """Leaving `connected` lasted until the child's long poll ended."""
     plane.deliver("sensor")
     assert run_program(home, FORKS_WHILE_A_HANDLER_RUNS) == "False\n"
+
+
+@pytest.mark.parametrize("action", ["http.leave_address(error)", "http._on_throttled()"])
+def test_an_interrupt_at_any_point_leaves_a_client_unlocked(tmp_path: Path, action: str):
+    """An interrupt just after `acquire` kept the lock, and the client's next request waited forever."""
+    code = f"""
+import itertools
+from postseal.device.network.http import HttpClient, RequestLost, Session
+http, error = HttpClient(Session("http://127.0.0.1:1")), RequestLost("lost")
+def interrupt(frame, event, _):
+    if event == "c_return" and next(points) == chosen:
+        raise KeyboardInterrupt
+signal.alarm(60)
+for chosen in itertools.count():
+    points = itertools.count()
+    try:
+        sys.setprofile(interrupt)
+        {action}
+        sys.setprofile(None)
+        break
+    except KeyboardInterrupt:
+        assert not http._lock.locked(), chosen
+print(chosen)"""
+    assert int(run_program(tmp_path, code)) > 2

@@ -19,6 +19,7 @@ from typing import IO
 
 from postseal.cli.output import record, say
 from postseal.device import Command, Reject, system
+from postseal.device.interrupts import holding
 from postseal.device.receiving.commands import Handler, HandlerUnusable
 from postseal.device.storage.files import file_error
 from postseal.device.storage.home import CODE_VARIABLE, HOME_VARIABLE, Home
@@ -99,7 +100,7 @@ def _create_result_folder(home: Home, prefix: str) -> TemporaryDirectory[str]:
 
 def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path, timeout_s: int | None) -> int:
     """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
-    with _starting, ExitStack() as stack:
+    with holding(_starting), ExitStack() as stack:
         try:
             options = stack.enter_context(system.child_options(lock_file))
         except OSError as error:

@@ -19,6 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 
+from postseal.device.interrupts import hold_lock, holding
 from postseal.errors import RETRIES, Unreachable
 from postseal.private_files import open_private
 from postseal.sensitive import hide_locals, hides_locals, list_signal_handlers
@@ -115,12 +116,7 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
 
 def hold_during_fork(lock: threading.RLock) -> None:
     """Acquire a lock in a `before` hook. Both processes release it after the fork."""
-
-    def hold() -> Generator[None]:
-        with lock:  # Dropping the generator releases the lock if it was acquired. No signal handler can prevent that.
-            yield
-
-    vars(_forking).setdefault("holders", []).append(holder := hold())
+    vars(_forking).setdefault("holders", []).append(holder := hold_lock(lock))
     next(holder)
 
 
@@ -131,7 +127,7 @@ def delay_forks(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> 
     """
     call, thread = object(), threading.get_ident()
     try:
-        with _fork_gate:
+        with holding(_fork_gate):
             _delaying_threads[call] = thread
         return function(*args, **kwargs)
     finally:

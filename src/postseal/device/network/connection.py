@@ -24,6 +24,7 @@ from urllib.request import getproxies, proxy_bypass
 
 from postseal.client_tls import advise_on_cert_file, create_client_context
 from postseal.device import system
+from postseal.device.interrupts import holding
 from postseal.errors import NO_ROUTE, RETRIES, RequestLost, Unreachable
 from postseal.urls import format_proxy_login, split_server_url
 
@@ -129,7 +130,7 @@ class TlsCache:
 
     def get(self) -> ssl.SSLContext:
         """Return a recent context. Raises OSError and Unreachable."""
-        with self._locks.setdefault(os.getpid(), threading.RLock()):
+        with holding(self._locks.setdefault(os.getpid(), threading.RLock())):
             # Gevent may have replaced the class since the context was created.
             if (
                 not isinstance(self._context, ssl.SSLContext)
@@ -221,7 +222,7 @@ class Connection:
 
         def on_progress(count: int) -> None:
             nonlocal deadline_s, body_bytes, own_bytes, credited_bytes, last_sent
-            with lock:
+            with holding(lock):
                 body_bytes += count
                 sent, received = self._count_bytes()
                 if sent > last_sent:
@@ -240,7 +241,7 @@ class Connection:
             while not has_ended.wait(min(deadline_s - time.monotonic(), WATCH_INTERVAL_S)):
                 self._detect_suspension()
                 on_progress(0)
-                with lock:
+                with holding(lock):
                     timeout_s = min(timeout_s, limit_s())
                     deadline_s = min(deadline_s, time.monotonic() + timeout_s)
                 if time.monotonic() >= deadline_s:

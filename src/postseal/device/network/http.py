@@ -21,6 +21,7 @@ import msgspec
 
 from postseal import tracing
 from postseal.device import system
+from postseal.device.interrupts import holding
 from postseal.device.network import responses
 from postseal.device.network.connection import Connection, LoginRefused, Offline, TimedOut, network_error
 from postseal.device.network.failover import Failover, LastResponse, blames_address, choose_outcome
@@ -279,9 +280,9 @@ class HttpClient:
         """Close the client permanently. A request in another thread fails."""
         self.connection.is_closed = True
         self.abort()
-        if self._lock.acquire(timeout=CLOSE_TIMEOUT_S):
-            self.connection.disconnect()
-            self._lock.release()
+        with holding(self._lock, CLOSE_TIMEOUT_S) as is_idle:
+            if is_idle:
+                self.connection.disconnect()
 
     @staticmethod
     def after_fork() -> None:
@@ -390,7 +391,7 @@ class HttpClient:
         may_be_hidden = path != BATCH_PATH or self.session.has_hidden_limit
         headers, backoff, failures, lost = {"User-Agent": self.user_agent, **headers}, Backoff(), 0, None
         refused_s, late_refusal = math.inf, None
-        with self._lock:
+        with holding(self._lock):
             self.connection.aborted = aborted = threading.Event()
             try:
                 self._is_long_poll, self._started_s = wait_s > 0, time.monotonic()
@@ -573,11 +574,9 @@ class HttpClient:
 
     def leave_address(self, error: RequestLost) -> None:
         """Leave the address after a successful response whose body shows a fault. Only the caller can tell that."""
-        if self._lock.acquire(blocking=False):
-            try:
+        with holding(self._lock, timeout_s=0) as is_idle:
+            if is_idle:
                 self.failover.on_failure(error, was_connected=True)
-            finally:
-                self._lock.release()
 
     def _on_throttled(self) -> None:
         """Close the session's idle connections, because a gateway or proxy may limit the connections of an address."""
@@ -585,11 +584,10 @@ class HttpClient:
             self.session.throttled_s = system.uptime_s()
         for reference in _clients.keyrefs():
             client = reference()
-            if client and client.session is self.session and client._lock.acquire(blocking=False):  # noqa: SLF001
-                try:
-                    client.connection.disconnect()
-                finally:
-                    client._lock.release()  # noqa: SLF001
+            if client and client.session is self.session:
+                with holding(client._lock, timeout_s=0) as is_idle:  # noqa: SLF001
+                    if is_idle:
+                        client.connection.disconnect()
 
     def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes) -> Response:
         """Parse a response, and let it report the service's time to the session once it is verified."""

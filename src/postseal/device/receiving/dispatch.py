@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from postseal import tracing
+from postseal.device.interrupts import holding
 from postseal.device.logs import log, name_projects
 from postseal.device.receiving.claims import Delivery
 from postseal.device.receiving.commands import (
@@ -135,7 +136,7 @@ class Dispatcher:
         except Refused as refused:
             return self._refuse(delivery, refused, report)
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
-        with call.lock:
+        with holding(call.lock):
             waiting = [result.event.data for result in self._results.waiting() if result.fingerprint == digest]
         earlier = waiting[0] if waiting else find_stored_result(self._store, command, digest)
         if earlier is not None:
@@ -195,7 +196,7 @@ class Dispatcher:
 
     def _record(self, call: Handling, delivery: Delivery, result: Result) -> str:
         """Store a result and return its verdict. If the disk does not record the result, the verdict is `retry`."""
-        with call.lock:
+        with holding(call.lock):
             is_stored = self._results.store(result)
         self.failures.clear(delivery)
         return ("reject" if result.is_rejected else "delivered") if is_stored else "retry"
@@ -208,7 +209,7 @@ class Dispatcher:
         try:
             self._store.require_writable()
         except (OutboxFull, HomeUnusable):
-            with call.lock:
+            with holding(call.lock):
                 if not self._results.is_writable():
                     raise  # A command that cannot be recorded could run again.
         if not self._has_room(call):
@@ -221,7 +222,7 @@ class Dispatcher:
             raise OutboxFull(problem, "Free some space, so that the outbox can take the waiting results.")
 
     def _has_room(self, call: Handling) -> bool:
-        with call.lock:
+        with holding(call.lock):
             return self._results.has_room(max(1, len(call.threads)))
 
     def find_full_projects(self) -> set[str]:

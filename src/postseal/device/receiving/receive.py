@@ -25,6 +25,7 @@ from queue import Empty
 from typing import Final, cast
 
 from postseal.device.identity import KEYRING_ADVICE, Renewer, is_waiting_for_keyring, read_identity
+from postseal.device.interrupts import holding
 from postseal.device.logs import name_projects
 from postseal.device.network.connection import TimedOut
 from postseal.device.network.failover import MAX_ADDRESSES
@@ -282,7 +283,7 @@ class Receiver:
         """Claim again while the claims are full and grow, or a settlement may have freed the next command."""
         self._home.show_receiving()
         self._keys.resume(identity := read_identity(self._store))
-        with self._call.lock:
+        with holding(self._call.lock):
             self._results.resume(identity)
         repeats = 0  # Claims in a row that the service refused as repeats, and that leased nothing.
         for count in range(MAX_CLAIMS):
@@ -679,7 +680,7 @@ class Receiver:
                 finally:
                     self._call.ended.put((project, downloaded))
 
-        with self._call.lock:  # The dispatcher must reserve room for the new thread's result.
+        with holding(self._call.lock):  # The dispatcher must reserve room for the new thread's result.
             if project in self._call.threads:
                 return None
             is_retry = project in self._retries

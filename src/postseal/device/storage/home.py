@@ -16,9 +16,10 @@ from typing import Final, Literal
 import msgspec
 
 from postseal.device import system
+from postseal.device.interrupts import interruptible
 from postseal.device.storage.conditions import Condition, Conditions
 from postseal.device.storage.files import BLOCK, OWNER_ADVICE, file_error, read_stamp_age_s, stamp
-from postseal.device.storage.locks import FileLock, Owner, interruptible, list_activities
+from postseal.device.storage.locks import FileLock, Owner, list_activities
 from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
 from postseal.private_files import exists, make_private_folder, open_private
 

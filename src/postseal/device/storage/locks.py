@@ -5,16 +5,15 @@ import math
 import os
 import threading
 import time
-import weakref
 from collections.abc import Callable, Generator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import partial, wraps
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, ParamSpec, Self, TypeVar, cast
+from typing import Any, Final, Self
 
 import msgspec
 
 from postseal.device import system
+from postseal.device.interrupts import interruptible
 from postseal.device.storage.files import file_error, read_at, reraise_interrupt
 from postseal.errors import HomeUnusable
 from postseal.private_files import open_private
@@ -22,8 +21,6 @@ from postseal.private_files import open_private
 _attempts: Final = dict[Path, list["_Attempt"]]()  # This process's attempts to lock each file. Only the first opens it.
 _activity_files: Final = dict[Path, set[Path]]()  # The keys of `_attempts` that belong to each home's activities.
 system.register_at_fork(after_in_child=_attempts.clear)
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class IdentityChanged(Exception):
@@ -34,41 +31,6 @@ class HomeReplaced(HomeUnusable):
     """The home has become another device, and the caller's data belongs to the previous one."""
 
     code = "home_replaced"
-
-
-def interruptible(function: Callable[P, Generator[T]]) -> Callable[P, AbstractContextManager[T]]:
-    """Like `contextmanager`, but the generator also ends if a signal handler raises in `__enter__` or `__exit__`.
-
-    The result works only in a `with` statement, not in an ExitStack.
-    """
-    create = contextmanager(function)
-
-    @wraps(function)
-    def start(*args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
-        return cast("AbstractContextManager[T]", _Block(create(*args, **kwargs)))
-
-    return start
-
-
-class _Block:
-    """A context manager whose generator is closed as soon as the `with` statement ends, however it ends.
-
-    If a signal handler raises inside `contextmanager`'s own `__enter__` or `__exit__`, the generator stays suspended
-    with its locks until its last reference is gone. The traceback holds such a reference (`self` in that frame) for as
-    long as the application handles the exception. So these methods get only a weak proxy as `self`. The strong
-    reference is an attribute of the callable, which is on the `with` statement's stack but in no traceback.
-    """
-
-    def __init__(self, manager: AbstractContextManager[Any]) -> None:
-        self._manager = manager
-
-    def _bind(self, name: str) -> Callable[..., Any]:
-        method = partial(getattr(type(self._manager), name), weakref.proxy(self._manager))
-        vars(method)["owned"] = self._manager
-        return method
-
-    __enter__ = property(partial(_bind, name="__enter__"))
-    __exit__ = property(partial(_bind, name="__exit__"))
 
 
 class Owner(msgspec.Struct, frozen=True):

@@ -25,6 +25,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
 from postseal.device import system
+from postseal.device.interrupts import holding, interruptible
 from postseal.device.logs import defer_records, log
 from postseal.device.storage import repair
 from postseal.device.storage.conditions import Conditions
@@ -64,7 +65,7 @@ from postseal.device.storage.files import (
     reraise_interrupt,
     translate_disk_errors,
 )
-from postseal.device.storage.locks import FileLock, Owner, interruptible, require_same_device
+from postseal.device.storage.locks import FileLock, Owner, require_same_device
 from postseal.device.storage.space import (
     COPY_RATIO,
     EMPTY_BYTES,
@@ -115,7 +116,7 @@ class Store:
         self._is_signature_wrong = is_signature_wrong
         self._file, self._wal, self._wal_index = file, Path(f"{file}-wal"), Path(f"{file}-shm")
         self._folder, self._snapshot_file = file.parent, Path(f"{file}-copy")
-        self.space = DiskSpace(file, lambda: self._lock)
+        self.space = DiskSpace(file, lambda: holding(self._lock))
         self.inode: Inode = None  # Changes with a repair or a restore.
         self._wal_inode: Inode = None
         self._wal_index_inode: Inode = None
@@ -136,7 +137,7 @@ class Store:
         self._is_closed = self._was_intact = False
         self._damaged_inode: Inode = None  # The file whose repair waits for free space.
         self._pid = os.getpid()  # The only process that may use or close the connection.
-        with _stores_lock:
+        with holding(_stores_lock):
             _stores.add(self)
         system.turn_off_copy_on_write(self._folder)  # The home may have moved to another disk.
         try:
@@ -154,17 +155,16 @@ class Store:
             self._is_closed = True
             return
         self._rescue_wal()
-        with self._lock:
+        with holding(self._lock):
             self._is_closed = True
             self._disconnect()
 
     def disconnect_if_idle(self) -> None:
         """Close the connection until the next operation. This never waits, so a finaliser can call it."""
-        if not self._is_inside() and self._lock.acquire(blocking=False):
-            try:
-                self._disconnect()
-            finally:
-                self._lock.release()
+        if not self._is_inside():
+            with holding(self._lock, timeout_s=0) as is_idle:
+                if is_idle:
+                    self._disconnect()
 
     @staticmethod
     def before_fork() -> None:
@@ -515,7 +515,7 @@ class Store:
     @interruptible
     def _connected(self, *, is_immutable: bool = False) -> Generator[sqlite3.Connection]:
         connection = None
-        with self._lock, translate_disk_errors(self._file), translate_errors(self._file):
+        with holding(self._lock), translate_disk_errors(self._file), translate_errors(self._file):
             self.require_usable()
             if self._connection is not None and self._is_replaced():
                 self._save_deleted_wal(self._connection)
@@ -728,7 +728,12 @@ class Store:
                     problem = f"{self._file} is damaged, and cannot be repaired on a read-only disk"
                     advice = "Pending events may wait until the home is writable, on this or another disk."
                     raise Unrepairable(problem, f"{DISK_ADVICE[errno.EROFS]} {advice}") from None
-                with self._write_lock(), self._lock, translate_disk_errors(self._file), translate_errors(self._file):
+                with (
+                    self._write_lock(),
+                    holding(self._lock),
+                    translate_disk_errors(self._file),
+                    translate_errors(self._file),
+                ):
                     try:
                         # Another thread or process may have repaired the file.
                         if file_inode(self._file) == damaged.inode:
