@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import selectors
 import subprocess
 import sys
@@ -90,7 +91,7 @@ class Program:
 
     def environment(self) -> dict[str, str]:
         """Return an environment with this home and none of the caller's settings."""
-        others = {name: value for name, value in os.environ.items() if not name.startswith("POSTSEAL_")}
+        others = {name: value for name, value in os.environ.items() if not re.match("POSTSEAL_(?!PG_BIN)", name)}
         return others | {"POSTSEAL_DATA_DIR": str(self.home), "POSTSEAL_CONSOLE_PORT": "0"}
 
 

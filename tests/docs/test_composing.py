@@ -74,10 +74,11 @@ def test_the_example_uses_its_custom_verifier_keys_scheduler_and_sender(access: 
             assert changing.wait(60) == 0
     with running([sys.executable, file], environment, tmp_path) as service:
         address = line_of(service)
-        with pytest.raises(urllib.error.HTTPError, match="401"):
-            post(address, "of somebody else")
-        with pytest.raises(urllib.error.HTTPError, match="403"):  # The credential is known, but may not send.
-            post(address, issue(access, "acme", None, ["apollo"], "consumer").reveal())
+        reader = issue(access, "acme", None, ["apollo"], "consumer").reveal()
+        for credential, status in (("unknown", "401"), (reader, "403")):
+            with pytest.raises(urllib.error.HTTPError, match=status) as refusal:
+                post(address, credential)
+            refusal.value.close()
         enqueued = post(address, CREDENTIAL)
         word, subject, delivery, size = line_of(service).split()
         assert (word, subject, delivery) == ("published", url, enqueued["delivery"])

@@ -85,9 +85,10 @@ def staged(page: str, name: str) -> str:
 @contextmanager
 def shell(ours: dict[str, str], environment: Mapping[str, str], folder: Path) -> Iterator[Typed]:
     """Run a shell in `folder` and stop it and its children on exit. `ours` holds substitutions for the page."""
+    postgres = {name: value for name, value in os.environ.items() if name == "POSTSEAL_PG_BIN"}
     process = subprocess.Popen(
         ["sh"],
-        env=environment | {"HOME": str(folder)},
+        env={**environment, **postgres, "HOME": str(folder)},
         cwd=folder,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

@@ -197,8 +197,11 @@ async def test_slow_lookup_does_not_use_up_the_receivers_time(
     clock = LoopClock(monkeypatch)
     loop = asyncio.get_running_loop()
 
+    async def advance() -> None:
+        clock.advance(80)
+
     def look_up_slowly(_host: str) -> list[str]:
-        loop.call_soon_threadsafe(clock.advance, 80)
+        asyncio.run_coroutine_threadsafe(advance(), loop).result()
         return ["127.0.0.1"]
 
     monkeypatch.setattr(addresses, "_getaddrinfo", look_up_slowly)
