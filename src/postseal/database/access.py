@@ -437,7 +437,7 @@ class Reaper:
 
 
 async def _fetch(connection: Connection, query: LiteralString, **parameters: object) -> list[tuple[Any, ...]]:
-    """Run a query of the reaper. Only the embedded database's own login prepares it, and needs no precautions."""
+    """Run a query of the reaper. A connection that prepares statements is the embedded database's own login."""
     cursor = connection.cursor()
     if connection.prepare_threshold is None:
         # Send one message. No timeout ends a stall between messages, and the service may not end the owner's sessions.
