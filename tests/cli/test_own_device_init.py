@@ -9,6 +9,7 @@ from own_machine import HEARTBEAT, Machine, Service, invitation_code
 from ran import Cli
 
 from postseal.cli import own_device
+from postseal.device.logs import log
 from postseal.device.storage.home import Home
 
 pytestmark = pytest.mark.system
@@ -77,13 +78,36 @@ def test_a_script_must_confirm_another_url(device: Machine, service: Service):
     assert "the code is not for d1" in init(f"{service.url}/").why
 
 
-@pytest.mark.parametrize("command", ["status", "outbox list"])
-def test_advice_names_the_home_if_the_default_is_another_device(device: Machine, command: str):
-    """Regression: the advised `outbox drop 1` deleted an event of the default home."""
+@pytest.mark.parametrize("command", ["sync", "receive", "rotate-key", "status"])
+def test_advice_names_the_home_if_the_default_is_another_device(
+    device: Machine, operator: Cli, tenant: str, command: str
+):
+    """Regression: the advised `init` renamed the device of the default home."""
     (other := device.home.with_name("other")).joinpath("keys").mkdir(parents=True)
+    assert operator("device", "retire", tenant, "d1").code == 0
+    device("send", "heartbeat", HEARTBEAT)
+    device("sync")
     for default in (device.home, other, other / "missing"):
-        ran = Machine(default)(*command.split(), "--home", device.home)
-        assert (f"--home {device.home}" in ran.err) is (default == other)
+        ran = Machine(default)(command, "--home", device.home)
+        option = f" --home {device.home}" if default == other else ""
+        assert f"`postseal device init{option} TENANT NEW-NAME" in ran.out + ran.err
+
+
+def test_the_home_is_added_to_device_commands_in_the_log_but_not_to_data(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the advised `outbox drop 1` deleted an event of the default home."""
+    advice = "`postseal device status{0}`, `outbox drop{0} 1`, `postseal device invite`, the next `sync`\n"
+
+    def advise(_home: str) -> None:
+        log.warning(advice.format(""))
+        own_device.echo(advice.format("").strip())
+        raise SystemExit(0)
+
+    (machine.home / "keys").mkdir(parents=True)
+    monkeypatch.setattr(own_device, "Device", advise)
+    ran = machine("outbox", "list", "--home", home := machine.home.with_name("a b"))
+    assert (ran.out, ran.err) == (advice.format(""), "postseal: " + advice.format(f" --home '{home}'"))
 
 
 def test_an_empty_variable_does_not_select_the_default_home():

@@ -265,6 +265,7 @@ def test_a_boot_command_succeeds_on_a_full_disk_and_undoes_no_change(
     status = Device.inspect(home)
     assert (status.identity.keyid, status.conditions) == (keyid, [])
     assert caplog.text.count("a fleet code does not change") == (change != "tenant")
+    assert ("A second device needs its own --home" in caplog.text) == (change != "tenant")
     assert "this home was" not in capsys.readouterr().err
 
 

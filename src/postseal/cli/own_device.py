@@ -8,6 +8,7 @@ import io
 import json
 import logging
 import os
+import re
 import select
 import shlex
 import signal
@@ -17,11 +18,11 @@ import time
 from argparse import Action, ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout, suppress
 from datetime import UTC, datetime
 from functools import cache, partial
 from importlib import import_module
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, TextIO, TypeVar, cast
 
 from postseal import tracing
 from postseal.cli import ON_DEVICE, REPEATED_OPTION, exec_handler
@@ -69,6 +70,8 @@ LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
 MAX_LISTED_CHARACTERS = 100  # Of an event's data in a table.
+# Matches the name of a quoted command. A single word, such as `sync`, only mentions the command.
+ADVISED_COMMAND = rf"`(postseal device |(?=[\w-]+ ))(outbox \w+|{'|'.join(ON_DEVICE)})(?=[ `])"
 
 D = TypeVar("D", bound=Device)
 
@@ -92,12 +95,12 @@ def run(words: Sequence[str]) -> None:
     if os.getpid() == 1:  # Linux ignores the signals for which a container's first process has no handler.
         signal.signal(signal.SIGTERM, _exit_now)
     args = _parse_arguments(words)
-    _configure_log(args)
     try:
-        # Tracing starts first, because the home's owner may have no access to its libraries.
-        is_traced = args.handler in (_sync, _receive)
-        with one_line_errors(), tracing.enabled("postseal-device") if is_traced else nullcontext():
-            _warn_of_default_home(args)
+        with _home_in_advice(args), one_line_errors(), ExitStack() as stack:
+            _configure_log(args)
+            # Tracing starts first, because the home's owner may have no access to its libraries.
+            if args.handler in (_sync, _receive):
+                stack.enter_context(tracing.enabled("postseal-device"))
             _become_owner(args)
             try:
                 args.handler(args)
@@ -119,13 +122,32 @@ def _parse_arguments(words: Sequence[str]) -> Namespace:
             sys.stdout.flush()  # argparse does not flush its help, so a write error would appear only at exit.
 
 
-def _warn_of_default_home(args: Namespace) -> None:
-    """Warn if the commands in this command's advice would act on another device, because they lack --home."""
-    if args.home and args.handler in (_status, _list) and not args.as_json:
-        with suppress(DeviceError, OSError):
-            default, own = Home(), Home(args.home).root
-            if not (default.is_new() or default.root.samefile(own)):
-                say(f"the default home is another device: add `--home {shlex.quote(str(own))}` to any advised command")
+class _AdviceFilter:
+    """Adds --home to each device command that the written text advises."""
+
+    def __init__(self, stream: TextIO, home: Home) -> None:
+        self._stream, self._option = stream, f" --home {shlex.quote(str(home.root))}"
+
+    def write(self, text: str) -> int:
+        self._stream.write(re.sub(ADVISED_COMMAND, lambda command: command[0] + self._option, text))
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+@contextmanager
+def _home_in_advice(args: Namespace) -> Generator[None]:
+    """Name the home in the block's advice if a command without --home would act on another device."""
+    with ExitStack() as stack:
+        with suppress(DeviceError):
+            default, own = Home(), Home(args.home)
+            if os.path.realpath(default.root) != os.path.realpath(own.root) and not default.is_new():
+                if sys.stderr:
+                    stack.enter_context(redirect_stderr(cast("TextIO", _AdviceFilter(sys.stderr, own))))
+                if sys.stdout and args.handler in (_init, _status) and not args.as_json:  # Other output is data.
+                    stack.enter_context(redirect_stdout(cast("TextIO", _AdviceFilter(sys.stdout, own))))
+        yield
 
 
 def _become_owner(args: Namespace) -> None:

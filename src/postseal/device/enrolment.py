@@ -302,6 +302,7 @@ def _is_enrolled(
         problem = f"this home stays {identity.device} of {identity.tenant} at {identity.url}"
         problem += ", because a fleet code does not change a name, tenant or URL"
         advice = "Correct this command, or make the change with a code from `postseal device invite`."
+        advice += " A second device needs its own --home."
         if identity.tenant != tenant:  # After a success, the application would send its events to the wrong tenant.
             raise DeviceError(problem, advice)
         if device in ("", identity.device):
