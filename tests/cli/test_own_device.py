@@ -495,6 +495,7 @@ WRONG = {
     "no device": (["status"], "there is no device here yet"),
     "no object": (["send", "heartbeat", "[1]"], "one JSON object"),
     "no JSON": (["send", "heartbeat", "{"], "one JSON object"),
+    "repeated member": (["send", "heartbeat", '{"a":{"b":1,"b":2}}'], "repeats a member"),
     "too deep": (["send", "heartbeat", "[" * 50_000], "one JSON object"),
     "open quote": (["receive", "--exec", "cat '"], "not a valid command line"),
     "no way": (["init", "acme", "d1", "--url", "http://127.0.0.1:1", "--code", "c"], "the code is still valid"),

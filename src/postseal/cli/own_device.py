@@ -49,6 +49,7 @@ from postseal.device.system import start_timer
 from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Reason, Unreachable
 from postseal.private_files import exists, open_private
 from postseal.stdio import discard_stdout, exit_after_signal
+from postseal.wire.envelope import RepeatedMember, require_unique
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
@@ -377,11 +378,16 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
 
 
 def _parse_event(text: str, place: str) -> Any:
-    with suppress(ValueError, RecursionError):
-        data: Any = json.loads(text)
-        if type(data) is dict:
-            return cast("dict[str, Any]", data)
-    raise EventInvalid(f"an event's data must be one JSON object{place}")
+    """Unlike `parse_object`, accept values such as NaN, for which `send_all` has a specific error."""
+    try:
+        data: Any = json.loads(text, object_pairs_hook=require_unique)
+    except RepeatedMember:
+        raise EventInvalid(f"an event's data repeats a member{place}: give each member once") from None
+    except (ValueError, RecursionError):
+        data = None
+    if type(data) is not dict:
+        raise EventInvalid(f"an event's data must be one JSON object{place}")
+    return cast("dict[str, Any]", data)
 
 
 def _send(args: Namespace) -> None:

@@ -190,13 +190,19 @@ def decode_json(raw: bytes | str, schema: Any = Any) -> Any:
     return _decoder(schema).decode(raw)
 
 
+class RepeatedMember(ValueError):
+    """A JSON object has two members with the same name."""
+
+
+def require_unique(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build an object, as the `object_pairs_hook` of `json.loads`. Raises RepeatedMember."""
+    if len(unique := dict(members)) < len(members):
+        raise RepeatedMember("a member is repeated")
+    return unique
+
+
 def parse_object(text: str) -> dict[str, Any]:
-    """Decode a JSON object that a person wrote. Raises like `decode_json`, and ValueError for a repeated member."""
-
-    def require_unique(members: list[tuple[str, object]]) -> None:
-        if len(dict(members)) < len(members):
-            raise ValueError("a member is repeated")
-
+    """Decode a JSON object that a person wrote. Raises like `decode_json`, and RepeatedMember."""
     json.loads(text, object_pairs_hook=require_unique)  # msgspec keeps the last value, but is otherwise stricter.
     return decode_json(text, dict[str, Any])
 
