@@ -627,6 +627,7 @@ def test_commands_are_sent_awaited_and_cancelled(
     assert "has not answered yet" in waited.err
     command = remote(*send, "--replace-key", "a", "--expires-in", "3600", "--json").document["command"]
     assert remote("command", "cancel", tenant, "apollo", command).text == f"command {command} will not be sent\n"
+    assert "`postseal broadcast cancel`" in remote("command", "cancel", tenant, "apollo", uuid4()).why
     for words, state in ((("list", tenant, "apollo"), "replaced"), (("show", tenant, "apollo", command), "cancelled")):
         assert state in remote("command", *words).text == local("command", *words).text
 

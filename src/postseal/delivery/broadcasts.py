@@ -432,7 +432,7 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
         operator.charge(len(keys) / ROWS_PER_PERMIT)  # A repeated call cancels nothing, but locks every destination.
         queued = await pending.end_listed(connection, pending.CANCEL_LISTED, tenant, keys)
         dead = await pending.end_listed(connection, DISMISS_LISTED, tenant, keys)
-        await record(connection, queued.changed + dead.changed)
+        await record(connection, queued.changed - queued.expired + dead.changed)
         result.in_flight += queued.in_flight
         return keys[-1][0] if keys else None
 

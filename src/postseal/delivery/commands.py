@@ -188,7 +188,8 @@ async def _require(connection: Connection, tenant: str, project: str, command: s
         return rows[0]
     raise AdminError(
         Reason.NOT_FOUND,
-        f"project {project!r} has no such command. If the id belongs to an intent, `postseal delivery show` or "
+        f"project {project!r} has no such command. For a broadcast's id, use `postseal broadcast show` or "
+        "`postseal broadcast cancel`. If the id belongs to an intent, `postseal delivery show` or "
         "`postseal intent list` says why the intent is not signed. "
         f"Otherwise look for the command in `postseal command list`. {IF_LOST}",
     )

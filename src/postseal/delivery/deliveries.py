@@ -598,7 +598,7 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     may_do_nothing=True,
     for_senders=True,
     command="delivery cancel TENANT PROJECT DELIVERY...",
-    show="delivery {delivery} is cancelled; an earlier attempt may still take effect",
+    show="delivery {delivery} will not be sent again; an earlier attempt may still take effect",
 )
 async def cancel_delivery(operator: Operator, request: OneDelivery) -> None:
     """Cancel a pending delivery or an intent."""

@@ -203,6 +203,8 @@ class Step:
     in_flight: int
     streams: Sequence[int] = ()
     """The stream of each delivery that changed."""
+    expired: int = 0
+    """The changed deliveries that had expired or were replaced, except those in flight."""
 
 
 async def _step(connection: Connection, statement: LiteralString, **parameters: Any) -> Step:
@@ -344,7 +346,8 @@ WITH found AS MATERIALIZED (
 )"""
 _SELECT_STEP: LiteralString = """
 SELECT count(*), (max(ARRAY[stream, sequence]))[2], count(*) FILTER (WHERE stage = 'leased'),
-       coalesce(array_agg(stream), '{}')
+       coalesce(array_agg(stream), '{}'),
+       count(*) FILTER (WHERE stage <> 'leased' AND expires_at <= statement_timestamp())
 FROM found
 """
 # The retry schedule restarts with its short delays, so the attempts used so far are refunded. Otherwise the retries
@@ -515,7 +518,8 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
         steps += await _change_all(operator, request, "delivery.cancel", cancel_unsigned, _HAS_UNSIGNED)
     change = partial(change_next, cancel) if request.code else _cancel_newest
     steps += await _change_all(operator, request, "delivery.cancel", change, _HAS_QUEUED)
-    return CancelledDeliveries(sum(step.changed for step in steps), sum(step.in_flight for step in steps))
+    cancelled = sum(step.changed - step.expired for step in steps)
+    return CancelledDeliveries(cancelled, sum(step.in_flight for step in steps))
 
 
 _LISTED: LiteralString = """

@@ -306,6 +306,18 @@ async def test_cancelling_ends_unsigned_and_queued_commands_of_one_broadcast(
         assert sum(detail["devices"] for (detail,) in audited) == 5
 
 
+@pytest.mark.usefixtures("devices")
+async def test_a_replaced_command_does_not_count_as_cancelled(outbox: Outbox, access: Access):
+    request = delivery_request("", idempotency_key="old", replace_key="config")
+    old = await broadcasts.accept(outbox, TENANT, PROJECT, None, request, "owner-1")
+    for key in ("newer", "newest"):
+        await enqueued(outbox, delivery_request("a", idempotency_key=key, replace_key="config"))
+    assert await cancel(access, outbox, old.broadcast) == (2, {"replaced": 1, "cancelled": 2})
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        operator = Operator(admin, Settings(), "owner-1", TENANT)
+        assert (await pending.cancel_all(operator, pending.PendingDeliveries())).cancelled == 1
+
+
 @pytest.mark.parametrize("is_by_filter", [False, True])
 async def test_cancelling_covers_commands_that_were_sent_ahead_with_the_same_key(
     outbox: Outbox, devices: list[Destination], access: Access, *, is_by_filter: bool
