@@ -110,6 +110,7 @@ def test_key_commands_manage_tenant_signing_keys(commands: Cli, access: Access, 
     assert f"Copy it to {made['nextKeyFile']}" in commands("key", "rotate", "acme").why
     offline.rename(made["nextKeyFile"]).chmod(0o644)
     assert "cannot be used" in commands("key", "rotate", "acme").err  # The service would refuse to sign with it.
+    assert f"`postseal key revoke acme {made['nextKeyid']}`" in commands("key", "rotate", "acme").err
     Path(made["nextKeyFile"]).chmod(0o600)
     rotated = commands("key", "rotate", "acme", "--json").document
     assert (rotated["retiring"], rotated["keyid"]) == (first, made["nextKeyid"])

@@ -497,6 +497,7 @@ WRONG = {
     "no JSON": (["send", "heartbeat", "{"], "one JSON object"),
     "repeated member": (["send", "heartbeat", '{"a":{"b":1,"b":2}}'], "repeats a member"),
     "too deep": (["send", "heartbeat", "[" * 50_000], "one JSON object"),
+    "not executable": (["receive", "--exec", __file__], "is not executable. Use `chmod +x`"),
     "open quote": (["receive", "--exec", "cat '"], "not a valid command line"),
     "no way": (["init", "acme", "d1", "--url", "http://127.0.0.1:1", "--code", "c"], "the code is still valid"),
     "no TLS": (["init", "acme", "d1", "--url", "http://example.net", "--code", "c"], "must be https://"),

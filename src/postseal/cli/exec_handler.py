@@ -36,12 +36,15 @@ _starting = threading.Lock()  # Held from the start of a program until it is in 
 
 
 def create(line: str, home: Home, timeout_s: int | None = None) -> Handler:
-    """Return a handler that runs the command line. Raises DeviceError if the program does not exist."""
+    """Return a handler that runs the command line. Raises DeviceError if the program is missing or not executable."""
     try:
         program = shlex.split(line.replace("\\", "\\\\") if sys.platform == "win32" else line)
     except ValueError as error:
         raise DeviceError(f"--exec is not a valid command line: {error}") from None
     if not program or shutil.which(program[0]) is None:
+        if program and os.sep in program[0] and shutil.which(program[0], os.F_OK):
+            advice = "Use `chmod +x` to make it executable for the owner of the device's home."
+            raise DeviceError(f"the file {program[0]!r} is not executable", advice)
         advice = "Give its full path, and make it executable for the owner of the device's home."
         raise DeviceError(f"there is no program {' '.join(program[:1])!r}", advice)
 

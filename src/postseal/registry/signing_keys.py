@@ -319,7 +319,11 @@ async def _require_usable_file(folder: Path, tenant: str, next_keyid: str) -> No
     try:
         await PemFolder(folder).sign(tenant, next_keyid, b"")
     except SigningFailed as error:
-        raise AdminError(Reason.CONFLICT, f"the next signing key was not activated, because {error}") from None
+        raise AdminError(
+            Reason.CONFLICT,
+            f"the next signing key was not activated, because {error}. "
+            f"To replace an exposed key, run `postseal key revoke {tenant} {next_keyid}`, then rotate again",
+        ) from None
 
 
 async def _find_current(operator: Operator) -> tuple[str | None, str | None]:

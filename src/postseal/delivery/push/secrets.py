@@ -184,7 +184,8 @@ def load_deployment_key(file: Path, *, make: bool, fingerprint: bytes | None = N
     except OSError as error:
         raise StartupError(f"cannot use the deployment key file {file}: {error.strerror}") from None
     except NotPrivate as error:
-        raise StartupError(f"the deployment key file {file} is not used: {error}") from None
+        advice = "To replace an exposed key, follow docs/runbooks/compromised-key.md."
+        raise StartupError(f"the deployment key file {file} is not used: {error}. {advice}") from None
     if len(raw) != KEY_BYTES:
         raise StartupError(f"the deployment key file {file} does not hold exactly {KEY_BYTES} bytes")
     key = DeploymentKey(raw)
