@@ -219,3 +219,19 @@ def test_commands_arrive_one_by_one_if_the_link_cuts_long_responses(
     assert [command.sequence for command in handled] == [1, 2, 3]
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 3
     assert device.status().conditions == []
+
+
+@pytest.mark.usefixtures("unordered", "shared_claim")
+def test_short_blocks_make_progress_if_the_link_cuts_long_responses(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a block released its commands, and the next block claimed too many again."""
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
+    plane.deliver("sensor", 4)
+    handled = list[Command]()
+    with proxy(lambda _, response: response[:-1] if response.count(b'"envelope"') > 1 else response):
+        for _ in range(2):
+            with device.connected(handled.append):
+                pass
+    assert handled

@@ -254,6 +254,8 @@ class Claims:
 
     def release_missing(self) -> None:
         """Try to release the commands of a lost claim and of unfinished downloads, so that they keep their attempts."""
+        if self.lost or self.downloads:
+            self.size = 1  # A short `connected()` block ends before rule 10 applies.
         if self.lost and self._post_briefly({"token": self.lost.request["token"], "release": True}):
             self.lost = None
         for project, download in self.downloads.copy().items():
