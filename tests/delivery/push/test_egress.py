@@ -345,9 +345,10 @@ async def test_all_pushes_at_a_hanging_address_of_the_proxy_are_refunded(monkeyp
 
 async def test_an_attempt_gives_the_proxy_a_limited_number_of_addresses(dns: dict[str, Any]):
     dns["a.example"] = [f"127.0.0.{n}" for n in range(1, 100)]
-    async with receiving(response(503)) as proxy:
+    async with receiving(*[response(503)] * 8, NO_CONTENT) as proxy:
         result = await push("https://a.example/", proxy=proxy.origin)
-    assert (result.code, result.ours, len(proxy.requests)) == (Code.CONNECT_FAILED, False, 8)
+    assert (result.code, result.ours) == (Code.CONNECT_FAILED, False)
+    assert [each.line.split()[0] for each in proxy.requests] == ["CONNECT"] * 8 + ["OPTIONS"]
 
 
 async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
@@ -388,7 +389,7 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
     ],
 )
 async def test_only_a_fault_of_the_proxy_is_our_fault(scheme: str, script: Script, advice: str):
-    async with receiving(script) as proxy:
+    async with receiving(script, NO_CONTENT if isinstance(script, bytes) else script) as proxy:
         result = await push(f"{scheme}://127.0.0.1/", proxy=proxy.origin)
     assert result.ours == bool(advice)
     assert advice in str(result.advice)
@@ -427,6 +428,14 @@ async def test_closed_connection_costs_no_attempt_only_if_the_proxy_fails_too():
     for then, ours in ((response(400), False), (close_after(), True)):
         async with receiving(close_after(), then) as proxy:
             assert (await push("http://127.0.0.1/", proxy=proxy.origin)).ours == ours
+
+
+@pytest.mark.parametrize(("check_status", "is_ours"), [(200, False), (400, False), (501, False), (503, True)])
+async def test_a_refused_tunnel_is_our_fault_if_the_proxy_is_unavailable_for_everything(
+    check_status: int, is_ours: bool
+):
+    async with receiving(response(503), response(check_status)) as proxy:
+        assert (await push("https://127.0.0.1/", proxy=proxy.origin)).ours == is_ours
 
 
 async def test_proxy_that_fails_on_a_reused_connection_costs_no_attempt():

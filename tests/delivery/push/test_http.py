@@ -216,6 +216,14 @@ def test_a_refusal_with_another_clock_is_refunded_a_limited_number_of_times(stat
     assert settle(120, 1) == settle(600, MAX_REFUNDED_RETRIES + 1) == (Verdict.DEAD, False)
 
 
+async def test_each_failing_webhook_gets_its_own_advice_in_the_log():
+    async with receiving(response(500)) as receiver, local_sender() as sender:
+        with capture_logs() as logged:
+            for name in ("orders", "billing", "billing", "search"):
+                await sender.send(to(receiver.url, destination=name, is_webhook=name != "orders"))
+    assert [line.get("subscription") for line in logged] == [None, "billing", "search"]
+
+
 async def test_each_cause_of_a_tls_failure_is_logged_once(monkeypatch: pytest.MonkeyPatch):
     error = ssl.SSLCertVerificationError()
     monkeypatch.setattr(http.HttpSender, "_exchange", Mock(side_effect=error))

@@ -61,7 +61,7 @@ CONTENT_STATUSES = {400, 409, 413, 415, 422}
 PROXY_CHECK_TIMEOUT_S = 2.0
 PROXY_MAX_STALE_S = 600.0
 """How long the proxy's last known addresses are used if its lookup is slow or fails."""
-PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
+PROXY_DOWN = "The proxy is unavailable or does not respond. Check the proxy and the setting egress_proxy."
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
 _STATUS_LINE = re.compile(rb"[\r\n]*HTTP/\d\.\d (\d{3})(?!\S)")
@@ -77,7 +77,8 @@ _OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|c
 _ROUTE_ERROR = re.compile("ERR_CONNECT_FAIL (101|113)|destination_ip_unroutable")  # ENETUNREACH, EHOSTUNREACH
 _CONNECT_ERROR = re.compile("ERR_(CONNECT_FAIL|CANNOT_FORWARD)|connection_(refused|timeout)|destination_")
 _TRANSFER_ERROR = re.compile("ERR_(READ|WRITE|ZERO_SIZE)_|connection_(terminated|read|write)|http_response_timeout")
-_UNREACHABLE_STATUSES = {500, 502, 503, 504}  # Tinyproxy reports a refused connection with 500.
+_BALANCER_STATUSES = {502, 503, 504}
+_UNREACHABLE_STATUSES = {500, *_BALANCER_STATUSES}  # Tinyproxy reports a refused connection with 500.
 
 _log = structlog.get_logger("postseal.delivery.push")
 
@@ -108,6 +109,10 @@ class ReceiverSilent(OSError):
 
 class ReceiverUnreachable(ReceiverSilent):
     """The proxy could not connect, so the receiver has not seen the request."""
+
+
+class UnexplainedFailure(ReceiverUnreachable):
+    """A CONNECT got a plain 502, 503 or 504. That can also come from a load balancer whose proxies are down."""
 
 
 class ProxyHasNoRoute(ProxyFailed, ReceiverUnreachable):
@@ -570,9 +575,10 @@ class Pool:
                     await self._open_tunnel(connection, caller.within(limit))
         return connection
 
-    async def is_proxy_silent(self, failure: Exception, address: str | None) -> bool:
-        """Whether the proxy's address also times out or closes for a request that involves no receiver."""
-        if self.proxy is None or not isinstance(failure, TimeoutError | NoResponse | ConnectionResetError):
+    async def is_proxy_down(self, failure: Exception, address: str | None) -> bool:
+        """Whether the proxy's address also fails for a request that involves no receiver."""
+        is_unclear = isinstance(failure, TimeoutError | NoResponse | ConnectionResetError | UnexplainedFailure)
+        if self.proxy is None or not is_unclear:
             return False
         if address is None:  # No address of the proxy has accepted the connection in time.
             return True
@@ -581,12 +587,12 @@ class Pool:
             async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
                 nowhere = Origin(tls=False, host="", port=0)
                 connection = await self.connect_by_proxy(nowhere, [address], Caller(""), Peers())
-                await connection.request(request.encode())
+                response = await connection.request(request.encode())
                 connection.close()
         except OSError as error:
             # Even a working proxy may close the connection here, so that counts only if the push failed the same way.
             return isinstance(error, (TimeoutError, ProxyFailed, type(failure)))
-        return False
+        return isinstance(failure, UnexplainedFailure) and response.status in _BALANCER_STATUSES
 
     def drain(self, connection: Connection) -> None:
         """Give a response body DRAIN_TIMEOUT_S to end. Beyond MAX_DRAINING, close the slowest connection."""
@@ -694,7 +700,7 @@ class Pool:
         try:
             response = await connection.request(request.encode())
         except OSError:
-            raise ProxyFailed(PROXY_SILENT) from None
+            raise ProxyFailed(PROXY_DOWN) from None
         if response.status != HTTPStatus.OK:
             check_proxy_response(response, connection.origin)
         if connection.transport.is_closing():
@@ -772,6 +778,8 @@ def check_proxy_response(response: Response, origin: Origin) -> None:
     if is_connect and not (names_receiver if error else status in _UNREACHABLE_STATUSES):
         raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). Check the proxy's log.")
     failure = ReceiverUnreachable if is_connect or _CONNECT_ERROR.match(error) else ReceiverSilent
+    if not is_marked and status in _BALANCER_STATUSES:
+        failure = UnexplainedFailure
     raise failure(f"The proxy gets no response from the receiver (status {status}). Check the URL and the receiver.")
 
 

@@ -183,13 +183,15 @@ class HttpSender:
         return result
 
     def log_advice(self, request: PushRequest, result: AttemptResult) -> None:
-        """Log each cause of failure at most once per tenant in ten minutes.
+        """Log each cause of failure at most once in ten minutes for each webhook, and for each tenant's destinations.
 
         Advice may name an IP address, even one that is the URL's host. It must quote no other part of the URL.
         """
         # A test shows the general advice itself, and a rate limit is no fault.
         advice = result.advice or (None if request.is_test or result.throttled else advise(result.code, result.status))
-        if advice and self._log_throttle.admit(tenant=request.tenant, why=advice):
+        # A webhook has no test command, so only the log shows its advice.
+        webhook = request.is_webhook and (request.project, request.destination)
+        if advice and self._log_throttle.admit(tenant=request.tenant, webhook=webhook, why=advice):
             names = {"tenant": request.tenant, "project": request.project}
             names["subscription" if request.is_webhook else "destination"] = request.destination
             if request.is_webhook:
@@ -226,8 +228,8 @@ class HttpSender:
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             self._record(attempt, None)
             was_frozen = limit.expired() and was_frozen_at(limit.when())
-            if await self.pool.is_proxy_silent(error, attempt.peers.proxy):
-                return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=connections.PROXY_SILENT)
+            if await self.pool.is_proxy_down(error, attempt.peers.proxy):
+                return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=connections.PROXY_DOWN)
             if isinstance(error, connections.ProxyHasNoRoute) and has_route:  # An earlier address had the real fault.
                 return AttemptResult(Code.CONNECT_FAILED, advice="The proxy cannot connect. Check the receiver.")
             if isinstance(error, socket.gaierror) and self.pool.proxy:
