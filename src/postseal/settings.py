@@ -140,9 +140,6 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     send_timeout_s: Annotated[float, _meta("Time limit for one push", gt=0, le=600)] = 15.0
     destination_concurrency: Annotated[int, _meta("Concurrent pushes per destination and process", ge=1, le=1000)] = 16
     worker_concurrency: Annotated[int, _meta("Tenants that a worker serves concurrently", ge=1, le=100)] = 4
-    batch_timeout_s: Annotated[float, _meta("Time limit for a batch; must exceed `send_timeout_s`", gt=0, le=3600)] = (
-        120.0
-    )
     stop_grace_s: Annotated[float, _meta("Time for in-flight pushes to finish at shutdown", ge=0, le=600)] = 5.0
     worker: Annotated[bool, _meta("Run the outbox relay and the delivery worker in `serve`")] = True
     poll_s: Annotated[float, _meta("Maximum polling interval for intents and due deliveries", gt=0, le=60)] = 0.5
@@ -208,16 +205,12 @@ def load_settings(
             raise StartupError(f"setting {name} is empty: {advice}")
     values |= {name: _expand_home(name, values[name]) for name in PATHS & values.keys()}
     try:
-        settings = msgspec.convert(values, Settings, strict=False)
+        return msgspec.convert(values, Settings, strict=False)
     except msgspec.ValidationError as error:
         if unknown := _UNKNOWN.search(str(error)):
             raise StartupError(f"unknown setting {unknown[1]!r}: correct or remove it") from None
         location = str(error).rpartition(" - at `$.")[2].rstrip("`")
         raise StartupError(f"setting {location or '?'} is not valid: {plain_rule(str(error))}") from None
-    if settings.batch_timeout_s <= settings.send_timeout_s:
-        # Otherwise every push to a slow receiver would be cancelled and repeated until it is dead-lettered.
-        raise StartupError("setting batch_timeout_s is not valid: it must be more than send_timeout_s")
-    return settings
 
 
 def read_networks(setting: str, cidrs: Iterable[str]) -> tuple[IPv4Network | IPv6Network, ...]:

@@ -55,7 +55,6 @@ def assert_startup_fails(cli: Cli, monkeypatch: pytest.MonkeyPatch, message: str
         ("ROLES_FILE", "wrong.pgpass", "password authentication failed for user .postseal_admin.*--new-passwords"),
         ("ROLES_FILE", "none.pgpass", "none.pgpass has no passwords of the service's roles: run `postseal migrate`"),
         ("WINDOW", CANARY, "setting window is not valid: expected a whole number"),
-        ("BATCH_TIMEOUT_S", "15", "setting batch_timeout_s is not valid: it must be more than send_timeout_s"),
         ("KINDS_DIR", "~no-such-user/kinds", "setting kinds_dir is not valid: there is no home folder for its `~`"),
         ("DATABSE_URL", CANARY, "the variable POSTSEAL_DATABSE_URL is not a setting: correct or remove it"),
         ("CONFIG", "typo.toml", "unknown setting 'databaseurl'"),

@@ -164,7 +164,7 @@ def worker(
             try:
                 batch = run_until_signal(run_once(access), uvloop.run)
             except TimeoutError:
-                fail(f"The batch timed out after {settings.batch_timeout_s:g} s. Its deliveries will be retried.")
+                fail("The batch timed out. Its deliveries will be retried.")
             with output_errors("The batch is complete"):
                 session.print(batch)
             return

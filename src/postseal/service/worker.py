@@ -27,6 +27,7 @@ MIN_PUSH_CONNECTIONS = 16
 PUSHES_PER_BATCH = 512
 """One tenant may use a quarter of the connections. That must exceed a full claim, or the worker would be idle."""
 TENANT_CLAIMS = Rate(per_s=500, burst=5_000)
+BATCH_MARGIN_S = 105.0  # A batch also claims, looks up names and settles. Its timeout must not end a slow push.
 SPARE_FILES = 128  # for DNS lookups, responses that are being drained, the database and logs
 
 NewScheduler = Callable[[Database], TenantScheduler]
@@ -133,7 +134,7 @@ def worker_config(settings: Settings) -> WorkerConfig:
         lease_s=settings.lease_s,
         send_timeout_s=settings.send_timeout_s,
         destination_concurrency=settings.destination_concurrency,
-        batch_timeout_s=settings.batch_timeout_s,
+        batch_timeout_s=settings.send_timeout_s + BATCH_MARGIN_S,
         stop_grace_s=settings.stop_grace_s,
         poll_s=settings.poll_s,
         rate=TENANT_CLAIMS,

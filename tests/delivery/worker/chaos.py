@@ -54,7 +54,6 @@ class Workers:
         environment = self.setting.environment | {
             "POSTSEAL_SIGNING_KEYS_DIR": str(self.setting.folder),
             "POSTSEAL_SEND_TIMEOUT_S": "3",
-            "POSTSEAL_BATCH_TIMEOUT_S": "4",
             "POSTSEAL_STOP_GRACE_S": "1",
         }
         program = [sys.executable, Path(__file__).with_name("frail_worker.py"), self.setting.folder / "notes", "worker"]

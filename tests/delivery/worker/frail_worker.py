@@ -1,4 +1,4 @@
-"""Runs `postseal worker` with short leases and drops some commit responses.
+"""Runs `postseal worker` with short leases and batch timeouts, and drops some commit responses.
 
 Usage: `frail_worker.py NOTES worker`. Each dropped response adds a line to the file NOTES.
 """
@@ -34,6 +34,7 @@ async def _lossy(connection: Connection, calls: Sequence[exchange.Call]) -> list
 
 
 transaction.exchange = _lossy
+worker.BATCH_MARGIN_S = 1.0
 worker.worker_config = lambda settings: replace(
     _worker_config(settings), lease_s=random.uniform(*LEASES_S), backoff=BACKOFF
 )

@@ -87,6 +87,10 @@ def test_the_limit_on_a_devices_envelopes_does_not_limit_pushes():
     assert worker_config(Settings(sync_permits_per_s=1, sync_burst=100)) == worker_config(Settings())
 
 
+def test_the_longest_push_and_a_slow_lookup_fit_into_a_batch():
+    assert worker_config(Settings(send_timeout_s=600)).batch_timeout_s > 600 + 60
+
+
 async def test_a_rate_limited_tenant_does_not_delay_the_next_tenant(access: Access, database: Database):
     acme, globex = make_destination(access, tenant="acme"), make_destination(access, tenant="globex")
     fill(access, acme, 40)
