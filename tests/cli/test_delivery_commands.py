@@ -13,6 +13,7 @@ from outgoing import decision, insert_intent, new_destination, require_whole, si
 from postseal.database.access import Access
 from postseal.delivery import dead_letters
 from postseal.errors import DatabaseBusy, TenantFenced
+from postseal.rules.delivery import Code
 from postseal.wire import ed25519
 
 
@@ -65,6 +66,16 @@ def test_a_service_url_is_not_mistaken_for_the_webhook(on_database: Cli, access:
     assert url not in on_database("destination", "list").text
     assert url in on_database(*change, "--url", url).text
     assert "maxPending   7" in on_database(*change, "--max-pending", 7, "--webhook-url", url).text
+
+
+@pytest.mark.parametrize(("code", "command"), [(Code.TLS_FAILED, "redrive"), (Code.REJECTED, "dismiss")])
+def test_a_dead_letter_is_shown_with_its_cause_and_the_next_step(
+    on_database: Cli, access: Access, code: Code, command: str
+):
+    [delivery] = new_recipient(access).kill(code=code)
+    shown = on_database("delivery", "show", "acme", delivery).text
+    assert f"Attempt 1 failed ({code})" in shown
+    assert f"`postseal dead-letter {command}`" in shown
 
 
 def test_a_confirmation_excludes_later_dead_letters(on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch):

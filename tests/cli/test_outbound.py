@@ -335,8 +335,8 @@ def test_text_output_has_attempts_and_the_next_page(outbound: Cli, destination: 
     _, line, hint = outbound("delivery", "list", "acme", "apollo", "--limit", 1).text.splitlines()
     assert line.split() == [dead, "orders", "1", "dead", "2", "status_5xx", "-"]
     assert hint == "continue with --after orders:1"
-    assert outbound("delivery", "show", "acme", dead).text.count("status_5xx") == 3
-    assert "Waiting for a worker." in outbound("delivery", "show", "acme", pending).text
+    assert outbound("delivery", "show", "acme", dead).text.count("status_5xx") == 4
+    assert "Waiting for a worker" in outbound("delivery", "show", "acme", pending).text
     assert "Redrive 1 dead letters in" in outbound("dead-letter", "redrive", "--all", "--since", "2020-01-01").err
     assert outbound("dead-letter", "redrive", "acme", "apollo", dead).text == "1 redriven\n"
 

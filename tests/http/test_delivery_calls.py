@@ -305,7 +305,10 @@ def test_new_delivery_shows_its_identifiers_and_timestamps(publisher: Publisher)
         "destination": "orders",
         "idempotencyKey": "order:0001",
         "state": "pending",
-        "why": {"code": "waits_for_turn", "sentence": "Waiting for a worker."},
+        "why": {
+            "code": "waits_for_turn",
+            "sentence": "Waiting for a worker, or for the receiver to answer earlier deliveries.",
+        },
         "code": None,
         "sequence": 1,
         "eventIdentity": made["eventIdentity"],

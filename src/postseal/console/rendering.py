@@ -184,8 +184,6 @@ def json_tokens(value: object) -> list[tuple[str | None, str]]:
 # Explanations never quote the receiver's response, because it can contain secrets.
 FURTHER_ADVICE: Final[dict[str, str]] = {
     Code.REJECTED: "the device refused the command, which is final: dismiss it, and send a new command",
-    Code.INVALID: "the device found the signature, payload or route invalid: see its own log",
-    Code.ATTEMPTS_EXHAUSTED: "the worker or the device crashed or hung during the last attempt: see its log",
     Code.SENDER_FAILED: "the push was interrupted or hit an internal error: see the worker's log",
     EnqueueCode.DESTINATION_UNKNOWN: "the project has no such destination: check its name, or whether it is retired",
     EnqueueCode.DESTINATION_FULL: "the destination's backlog is full: fix the receiver, or raise the limit",

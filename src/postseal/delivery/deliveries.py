@@ -23,7 +23,7 @@ from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import Id, IdempotencyKey, ProjectId, Request, Result, Uuid, doc, from_milliseconds
 from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
-from postseal.rules.delivery import ADVICE, ADVICE_BY_STATUS, MAX_TRIES, Code
+from postseal.rules.delivery import ADVICE, ADVICE_BY_STATUS, MAX_TRIES, Code, advise
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, parse_object
 
@@ -364,7 +364,8 @@ def _explain(delivery: DeliveryDetails) -> Why | None:
     if delivery.behind_sequence:
         return Why(Wait.WAITS_FOR_EARLIER, f"Waiting until sequence {delivery.behind_sequence} is settled.")
     if delivery.mode == "push":
-        return _explain_delay(delivery) or Why(Wait.WAITS_FOR_WORKER, "Waiting for a worker.")
+        sentence = "Waiting for a worker, or for the receiver to answer earlier deliveries."
+        return _explain_delay(delivery) or Why(Wait.WAITS_FOR_WORKER, sentence)
     why = _explain_delay(delivery) or Why(Wait.WAITS_FOR_DEVICE, "Waiting for the device to pull it.")
     if _is_counted(delivery) and (advice := ADVICE.get(delivery.code or "")):
         why.sentence += f" {advice.capitalize()}."
@@ -457,17 +458,25 @@ class TenantDelivery(Request):
 def _view(delivery: Document) -> View:
     hidden = ("tenant", "stream", "attempts", "attemptLimit")
     record = {name: value for name, value in delivery.items() if value is not None and name not in hidden}
-    if "why" in record:
+    attempts, code = delivery["attempts"], delivery["code"]
+    status = attempts[-1].get("status") if attempts and attempts[-1]["code"] == code else None
+    if delivery["state"] == "dead":
+        record["why"] = f"Attempt {delivery['attempt']} failed ({code}), and the delivery is now a dead letter."
+        cause = advise(code, status) or "fix the cause"
+        record["advice"] = f"{cause[0].upper()}{cause[1:]}."
+        if code == Code.REJECTED:
+            record["advice"] = "The device's refusal is final. Use `postseal dead-letter dismiss`."
+        elif code != Code.UNTRUSTED:
+            record["advice"] += " To send it again, use `postseal dead-letter redrive`."
+    elif "why" in record:
         record["why"] = record["why"]["sentence"]
         if delivery["why"]["code"] == Wait.BACKING_OFF:
-            status = delivery["attempts"][-1].get("status") if delivery["attempts"] else None
             cause = ADVICE_BY_STATUS.get(status or 0, "fix the cause")
             record["advice"] = f"{cause[0].upper()}{cause[1:]}. Then skip the wait with `postseal delivery send-now`."
         elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":
             record["advice"] = "Resume its deliveries with `postseal destination enable`."
     if delivery["state"] in ("pending", "delivering"):  # The limit would confuse: refunds and redrives raise it.
         record["attemptsLeft"] = delivery["attemptLimit"] - delivery["attempt"]
-    attempts = delivery["attempts"]
     return [record, "", Table(attempts, ("attempt", "endedAtMs", "code", "status"))] if attempts else record
 
 

@@ -70,6 +70,8 @@ ADVICE: Final[dict[str, str]] = {
         "the device does not trust the signing key: if the key was revoked, "
         "cancel or dismiss the command and send it again with a new idempotency key, unless it has already run"
     ),
+    Code.INVALID: "the device found the signature, payload or route invalid: see its own log",
+    Code.ATTEMPTS_EXHAUSTED: "the worker or the device crashed or hung during the last attempt: see its log",
     Code.LEASE_EXPIRED: "the worker or the device crashed or hung during the attempt: see its log",
 }
 """How an operator can fix a failed attempt."""
