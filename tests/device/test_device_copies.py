@@ -18,10 +18,10 @@ from postseal.device import Command, Device, DeviceError
 from postseal.device.enrolment import enrol
 from postseal.device.network import http
 from postseal.device.receiving import receive
-from postseal.device.sending import outbox, sender
+from postseal.device.sending import outbox, sender, sync
 from postseal.device.storage.home import Home
 from postseal.device.storage.store import Store
-from postseal.errors import EventConflict, NotEnrolled, OutboxFull, Unreachable
+from postseal.errors import RETRIES, EventConflict, NotEnrolled, OutboxFull, Unreachable
 
 
 def test_cloned_device_stops_until_told_to_continue(plane: Plane, home: Path, tmp_path: Path, opened: Opened):
@@ -187,6 +187,23 @@ def test_restored_device_stops_before_sending(plane: Plane, home: Path, tmp_path
     report = restored.sync()
     assert (report.blocked, report.pending, report.filled) == ({}, 0, 2)
     assert plane.numbers("sensor") == [1, 2, 3, 0, 5, 0, 7, 8]
+
+
+def test_a_recovery_that_cannot_check_the_streams_uses_no_key(device: Device):
+    """Regression: each repeat registered a key, until the device had too many to recover."""
+    identity, outage = device.status().identity, Unreachable("status 502", advice=f"{RETRIES} check the gateway.")
+    with patch.object(sync, "fetch_stream", side_effect=outage), pytest.raises(Unreachable, match="Repeat the rec"):
+        device.recover()
+    assert device.status().identity == identity
+
+
+def test_a_recovery_skips_what_a_clone_sends_during_the_rotation(home: Path, tmp_path: Path, opened: Opened):
+    clone, device = opened(shutil.copytree(home, tmp_path / "clone")), opened(home)
+    send(device, 1)
+    with patch.object(clone._workers.renewer, "rotate_key", device.sync):
+        clone.recover()
+    send(clone, 2)
+    assert clone.sync().acknowledged == 1
 
 
 def test_restored_device_is_not_renamed_with_events_that_have_arrived(plane: Plane, home: Path, tmp_path: Path):

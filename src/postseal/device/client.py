@@ -42,6 +42,7 @@ from postseal.device.storage.store import Store
 from postseal.device.system import start_timer
 from postseal.device.workers import Workers
 from postseal.errors import (
+    RETRIES,
     DeviceError,
     EventInvalid,
     HomeUnusable,
@@ -454,15 +455,17 @@ class Device:
     @hides_locals
     def recover(self) -> None:
         """After a restore or a clone, rotate the key and resume the streams. Raises Unreachable and NotEnrolled."""
-        with self._home.pause_syncing():  # A device has a limited number of keys, so the lock comes first.
+        with self._home.pause_syncing():
             try:
-                self.rotate_key()
+                self._with_workers(lambda workers: workers.syncer.recover(workers.upkeep.http, workers.renewer))
             except NotEnrolled as error:
                 if error.code in {*REFUSALS, "key_refused"}:  # Another attempt cannot help.
                     self._home.conditions.report_error("recovery", error)
                 raise
+            except Unreachable as error:
+                advice = error.advice.replace(RETRIES, "Repeat the recovery. If this persists,")
+                raise Unreachable(error.problem, error.retry_after_s, advice, code=error.code) from None
             self._home.conditions.clear("recovery")
-            self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))
 
 
 def _start_upload(upload: Callable[[], None]) -> threading.Thread | None:

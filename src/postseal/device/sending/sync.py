@@ -28,7 +28,7 @@ from postseal.device.network.http import Backoff, HttpClient, upkeep_pause_s
 from postseal.device.network.responses import naming_request
 from postseal.device.sending.batches import Pause
 from postseal.device.sending.outbox import RESTORED, Outbox, Stream
-from postseal.device.sending.sender import BLOCKED, Job, Sender, SyncReport, explain_blocked, fetch_stream
+from postseal.device.sending.sender import BLOCKED, Job, RemoteStream, Sender, SyncReport, explain_blocked, fetch_stream
 from postseal.device.storage.conditions import Conditions
 from postseal.device.storage.database import Unrepairable
 from postseal.device.storage.files import stamp
@@ -253,12 +253,22 @@ class Syncer:
         if error := self._find_error():
             raise error
 
-    def resume_streams(self, http: HttpClient) -> None:
-        """Unblock every stream and continue after the service's highest sequence. The caller holds `syncing`."""
-        for stream in self._outbox.streams(with_retained=True):
-            if (remote := fetch_stream(http, self._store, stream.project)) is not None:
-                self._outbox.resume_at(stream.project, remote.highest + 1, expects_conflicts=True)
-                self._home.conditions.clear(f"project {stream.project}")
+    def recover(self, http: HttpClient, renewer: Renewer) -> None:
+        """Rotate the key, and continue each stream after the service's highest sequence. The caller holds `syncing`.
+
+        An outage after the rotation is ignored, because a retry would use another of the limited number of keys.
+        """
+
+        def fetch_all() -> list[RemoteStream | None]:
+            return [fetch_stream(http, self._store, each.project) for each in self._outbox.streams(with_retained=True)]
+
+        remotes = fetch_all()
+        renewer.rotate_key()
+        with suppress(Unreachable):
+            remotes = fetch_all()  # Another copy of the device may have sent during the rotation.
+        for remote in filter(None, remotes):
+            self._outbox.resume_at(remote.project, remote.highest + 1, expects_conflicts=True)
+            self._home.conditions.clear(f"project {remote.project}")
 
     def _run_jobs(
         self,
