@@ -80,6 +80,14 @@ print(error.code, "quota" in error.advice, device.sync().pending, send_large(5),
         assert limited(code) == f"{error} True 0 None []\n"
 
 
+@pytest.mark.parametrize("limited", ["file size"], indirect=True)
+def test_the_status_shows_the_file_size_limit_of_another_process(limited: Run | None, tmp_path: Path):
+    if limited:
+        limited("while not send_large(150): pass")
+        [condition] = Device.inspect(tmp_path / "disk" / "home").conditions
+        assert (condition.code, "LimitFSIZE" in condition.advice) == ("disk_full", True)
+
+
 @pytest.mark.parametrize("limited", ["quota"], indirect=True)
 def test_a_quota_that_another_program_exhausts_is_explained(limited: Run | None):
     if limited:
@@ -92,6 +100,14 @@ os.unlink(f"{home}/../log")
 print(send_large(5), device.sync().acknowledged, device.status().conditions)"""
         *problems, afterwards = limited(code).splitlines()
         assert (set(problems), afterwards) == ({"disk_full True"}, "None 10 []")
+
+
+def test_a_full_disk_is_not_blamed_on_a_file_size_limit(device: Device, monkeypatch: pytest.MonkeyPatch):
+    with monkeypatch.context() as patched:
+        patched.setattr(system, "has_file_size_limit", lambda: True)
+        patched.setattr(system, "disk_bytes", lambda _: (100 << 30, 0))
+        device._home.conditions.report("outbox", "disk_full", "the disk is full")
+    assert device.status().conditions == []
 
 
 def test_a_nearly_exhausted_quota_is_reported(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

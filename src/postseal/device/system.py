@@ -438,6 +438,13 @@ def turn_off_copy_on_write(folder: Path) -> None:
                 fcntl.ioctl(descriptor, FS_IOC_SETFLAGS, struct.pack("I", flags | FS_NOCOW_FL))
 
 
+def has_file_size_limit() -> bool:
+    """Return whether `ulimit -f` applies to this process."""
+    if sys.platform == "win32":
+        return False
+    return resource.getrlimit(resource.RLIMIT_FSIZE)[0] != resource.RLIM_INFINITY
+
+
 def disk_bytes(folder: Path) -> tuple[int, int]:
     """Return the size of a folder's disk, and the space that this user can still fill. Raises OSError."""
     disk = shutil.disk_usage(folder)

@@ -30,6 +30,8 @@ from postseal.private_files import open_private
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
 TRANSPORT: Final = "transport"  # The subject of a failure of NATS.
+HAS_SIZE_LIMIT: Final = "The process that reported this has a file size limit (`ulimit -f`, `LimitFSIZE`)."
+AMPLE_BYTES: Final = 16 << 20  # With this much free space, the disk itself is not full.
 LOG_AGAIN_S: Final = 3_600.0  # The shortest time between two equal log lines, unless the condition ends in between.
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
 # A sparse file needs no block, so on a full disk its size stores one of these codes, counted from 1. Only append.
@@ -68,6 +70,13 @@ def _mark_foreign_pids(condition: Condition) -> Condition:
     return msgspec.structs.replace(condition, pid=0, advice=advice)
 
 
+def _may_be_size_limit(folder: Path) -> bool:
+    """Whether this process's file size limit, rather than the disk, may have caused a `disk_full`."""
+    with suppress(OSError):
+        return system.has_file_size_limit() and system.disk_bytes(folder)[1] > AMPLE_BYTES
+    return False
+
+
 class Conditions:
     """The conditions that all processes of a device share, at most one per subject.
 
@@ -88,6 +97,8 @@ class Conditions:
         # Closing aborts requests, whose errors are not faults. A crash is stored, because its marker is then removed.
         if self.is_closed and code != "handler_died":
             return
+        if code == "disk_full" and subject != "results" and _may_be_size_limit(self._folder):
+            advice = f"{advice} {HAS_SIZE_LIMIT}"
         previous = self.get(subject)
         since_ms = previous.since_ms if previous and previous.code == code else None
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
