@@ -7,6 +7,7 @@ from uuid import UUID
 
 import pytest
 from effects import counts, execute, scalar, trail
+from structlog.testing import capture_logs
 
 from fleet import as_owner, enrol, issue, local_operator
 from postseal.console.sessions import NewLink, create_link
@@ -117,6 +118,19 @@ async def test_credential_works_until_it_is_revoked(operator: Operator, access: 
     assert issued.credential not in repr(issued)
     assert [action for _, action, _ in trail(access, "acme")] == ["credential.create", "credential.revoke"]
     assert issued.credential.split("_", 2)[2] not in repr(trail(access, "acme"))
+
+
+async def test_a_revoked_credential_is_logged_once_if_its_secret_is_right(operator: Operator, access: Access) -> None:
+    enrol(access)
+    issued = await create_credential(operator, NewCredential("consumer", ["apollo"], "reader"))
+    await revoke_credential(operator, CredentialName(str(issued.credential_id)))
+    guessed = issued.credential[:-20] + "A" * 20
+    async with Database(access.of(Part.INGEST), prepare=True, size=1) as ingest:
+        verifier = TokenVerifier(ingest)
+        for credential, lines in ((guessed, 0), (issued.credential, 1), (issued.credential, 0)):
+            with capture_logs() as logged:
+                assert await verifier.verify(credential) is None
+            assert [line["credential_id"] for line in logged] == [str(issued.credential_id)] * lines
 
 
 async def test_credentials_are_listed_by_device_with_their_state(operator: Operator, access: Access) -> None:

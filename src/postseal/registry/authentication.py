@@ -24,11 +24,14 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import LiteralString, Protocol
 
+import structlog
+
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
 from postseal.database.transaction import DATABASE_DEADLINE_S
 from postseal.errors import Reason, Refused, TenantFenced, Unavailable
 from postseal.limits import Cache, Quota, Rate, RateLimiter, peer_key
+from postseal.logs import Throttle
 from postseal.tasks import start_shared
 from postseal.wire.identity import parse_credential, parse_signature
 
@@ -42,6 +45,7 @@ MIN_CACHED_S = 1.0
 ONCE_VALID_SIZE = 100_000
 ONCE_VALID_TTL_S = 86_400.0
 """How long a credential that was valid is exempt from the peer limit."""
+REVOKED_LOG_EVERY_S = 600.0
 PROVEN_PEERS = 4
 """How many peers are remembered for each device."""
 LIMIT_SETS = 3
@@ -65,6 +69,8 @@ UNSHARED_COPY_BYTES = 2**20
 """A broadcast never waits for other callers if all its copies would fit into one request of this size."""
 OPERATOR_LIMITED = "too many requests: an operator's requests also count by their duration, so send fewer at once"
 COPIES_LIMITED = "earlier broadcasts had too many devices or too much data: retry later. Other calls still work"
+
+_log = structlog.get_logger("postseal.authentication")
 
 
 class Role(StrEnum):
@@ -102,11 +108,11 @@ class CredentialVerifier(Protocol):
 
 
 FIND_CREDENTIALS: LiteralString = """
-SELECT id, secret_hash, tenant, account, device, role, projects,
+SELECT id, secret_hash, tenant, account, device, role, projects, revoked_at IS NOT NULL,
        (SELECT true FROM fences WHERE fences.tenant = c.tenant)
 FROM unnest(%s::text[]) AS wanted (id)
 CROSS JOIN LATERAL (SELECT * FROM credentials WHERE credential_id = wanted.id::uuid LIMIT 1) AS c
-WHERE revoked_at IS NULL AND clock_timestamp() < expires_at
+WHERE clock_timestamp() < expires_at
 """
 
 
@@ -115,6 +121,7 @@ class TokenVerifier:
 
     def __init__(self, database: Database) -> None:
         self._database = database
+        self._log_throttle = Throttle(every_s=REVOKED_LOG_EVERY_S)
 
     async def verify(self, credential: str) -> VerifiedIdentity | None:
         """See `CredentialVerifier`."""
@@ -126,7 +133,11 @@ class TokenVerifier:
         # An unknown id costs the same comparison as a known one.
         if not hmac.compare_digest(token.secret_hash, row[0] if row else bytes(32)) or row is None:
             return None
-        _, tenant, account, device, role, projects, is_fenced = row
+        _, tenant, account, device, role, projects, is_revoked, is_fenced = row
+        if is_revoked:  # This has its own log line, because anyone can use up the limit on `refused` lines.
+            if self._log_throttle.admit(credential=token.credential_id):
+                _log.warning("revoked_credential_used", tenant=tenant, credential_id=str(token.credential_id))
+            return None
         if is_fenced:
             raise TenantFenced
         return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
