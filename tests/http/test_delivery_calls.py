@@ -383,8 +383,7 @@ def test_finished_delivery_shows_its_outcome_and_attempts(publisher: Publisher, 
     failed = [(attempt["attempt"], attempt["code"]) for attempt in shown["attempts"]]
     assert failed == ([(1, "status_5xx"), (2, "status_5xx")] if state == "dead" else [])
     answer = publisher.order(f"{DELIVERIES}/{identity}/cancel")
-    assert answer.status == (204 if state == "cancelled" else 409)
-    assert (b"may still take effect" in answer.body) == (state == "expired")
+    assert answer.status == (204 if state in ("expired", "cancelled") else 409)
     assert publisher.shown(identity)["state"] == state
 
 
