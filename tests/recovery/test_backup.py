@@ -24,6 +24,8 @@ from outgoing import new_destination
 from postseal.database.access import Access
 from postseal.database.embedded import MIB, try_lock
 from postseal.database.migrate import SET_OPTION_VERSION, migrations, read_passwords
+from postseal.database.wal_positions import ENDED, Positions
+from postseal.delivery.failover import BEGIN_TIMELINE
 from postseal.errors import ArchiveError, StartupError
 from postseal.recovery import backup
 from postseal.recovery.archive import Folder, verify_parts
@@ -173,6 +175,20 @@ def test_a_member_that_may_not_switch_to_the_owner_can_back_up(access: Access, a
         option = "WITH SET FALSE" if owner.info.server_version >= SET_OPTION_VERSION else ""
     with reader(access, "GRANT postseal_owner TO {} " + option) as login:
         assert back_up(login, archive).rows == {table: len(rows) for table, rows in contents(access).items()}
+
+
+def test_a_backup_of_an_old_primary_warns(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the archive lacked the latest legal holds, but had the current time."""
+    warnings, seen = list[str](), Positions()
+    monkeypatch.setattr(backup, "positions", seen)
+    with as_owner(access) as owner:
+        [[began_at]] = owner.execute(BEGIN_TIMELINE + "RETURNING began_at", {"after": 0})
+    back_up(access, tmp_path / "current", warnings.append)
+    assert warnings == []
+    seen.advance(began_at, ENDED)  # The service has seen a promoted standby.
+    with reader(access, "ALTER ROLE {} BYPASSRLS", "GRANT pg_read_all_data TO {}") as login:
+        back_up(login, tmp_path / "behind", warnings.append)
+    assert warnings == [backup.WENT_BACK]
 
 
 def test_read_only_login_is_sufficient(access: Access, archive: Path):

@@ -76,11 +76,11 @@ def backup_database(
     from postseal.registry.signing_keys import folder_of
 
     settings, archive = session.settings, to.expanduser().absolute()
-    others: list[str] = []
+    warnings: list[str] = []
     with session.access(as_owner=True) as access:
-        manifest = back_up(access, archive, others.append)
-    if others:
-        say(f"warning: the archive lacks the tables of these schemas: {', '.join(others)}. Back them up separately.")
+        manifest = back_up(access, archive, warnings.append)
+    for warning in warnings:
+        say(f"warning: {warning}")
     excluded = {
         "deploymentKeyFile": str(deployment_key_file(settings)),
         "signingKeysDir": str(folder_of(settings)),

@@ -129,6 +129,11 @@ async def has_unrecorded_rollback(connection: Connection) -> bool:
     """Whether the database was rolled back, and no process has begun a new timeline yet. This fails on a standby."""
     seen = positions.copy()
     [read] = await (await connection.execute(READ_TIMELINE)).fetchall()
+    return shows_rollback(read, seen)
+
+
+def shows_rollback(read: tuple[Any, ...], seen: Seen) -> bool:
+    """Whether a row from READ_TIMELINE shows an unrecorded rollback."""
     return bool(read[0]) and not _advance_position(read, seen)  # A new database has no timeline yet.
 
 

@@ -48,8 +48,15 @@ from postseal.database.migrate import (
     schema_version,
 )
 from postseal.database.pool import Part, connect
-from postseal.database.transaction import LIMIT_IDLE_TIME, CommitWitness, Connection, reporting_slow_commit
-from postseal.delivery.failover import begin_timeline
+from postseal.database.transaction import (
+    LIMIT_IDLE_TIME,
+    SET_SEARCH_PATH,
+    CommitWitness,
+    Connection,
+    reporting_slow_commit,
+)
+from postseal.database.wal_positions import positions
+from postseal.delivery.failover import READ_TIMELINE, begin_timeline, shows_rollback
 from postseal.errors import ArchiveError
 from postseal.private_files import exists, sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
@@ -190,18 +197,23 @@ WHERE relkind = 'r' AND nspname !~ '^pg_' AND nspname NOT IN ('postseal', 'infor
   AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
 ORDER BY nspname
 """
+WENT_BACK = (
+    "this database was restored, has failed over, or is an old primary, so the archive may lack recent changes. "
+    "Keep earlier backups. If a newer primary exists, back up that server."
+)
 
 
-def back_up(access: Access, archive: Path, on_other_schema: Callable[[str], object] = lambda _: None) -> Manifest:
+def back_up(access: Access, archive: Path, on_warning: Callable[[str], object] = lambda _: None) -> Manifest:
     """Write an archive to a new folder, which gets its final name only once it is complete.
 
-    The archive has only postseal's tables. `on_other_schema` gets the name of each other schema that has tables.
+    The archive has only postseal's tables. `on_warning` is called with a message if it may lack other data.
     Raises ArchiveError, StartupError, OSError, or psycopg.Error if the login cannot read every row.
     """
     if os.path.lexists(archive):
         raise ArchiveError(f"{archive} already exists. Choose another folder.")
     if all(os.path.lexists(archive.parent / name) for name in (MANIFEST, f"tenants{ROWS_SUFFIX}")):
         raise ArchiveError(f"{archive.parent} is a backup, and must not get more files. Choose a folder outside it.")
+    seen = positions.copy()
     with unfinished_folder(archive) as folder:
         with ExitStack() as files, _open_snapshot(access) as connection:
             version = schema_version(connection, access.prefix)
@@ -211,8 +223,13 @@ def back_up(access: Access, archive: Path, on_other_schema: Callable[[str], obje
             rows = {table: _dump_table(connection, table, folder, files) for (table,) in connection.execute(TABLES)}
             # Sequences ignore the snapshot. Read last, they cannot be behind the rows.
             sequences = dict(connection.execute(SEQUENCES, [MAX_SEQUENCE_VALUE]).fetchall())
-            for [name] in connection.execute(OTHER_SCHEMAS):
-                on_other_schema(name)
+            if others := ", ".join(name for [name] in connection.execute(OTHER_SCHEMAS)):
+                on_warning(f"the archive lacks the tables of these schemas: {others}. Back them up separately.")
+            # The check fails on a standby, and without the privileges. That must not prevent a backup.
+            with suppress(errors.ObjectNotInPrerequisiteState, errors.InsufficientPrivilege), connection.transaction():
+                connection.execute(SET_SEARCH_PATH)
+                if shows_rollback(connection.execute(READ_TIMELINE).fetchall()[0], seen):
+                    on_warning(WENT_BACK)
         manifest = build_manifest(folder, version, server, taken_at, rows, sequences)
         exit_if_signalled()
         write_manifest(folder, manifest)
