@@ -267,5 +267,6 @@ async def disallow_login(operator: Operator, request: LoginName) -> None:
     await operator.audit("login.disallow", login=request.login)
     operator.warnings.add(
         "the login's open transactions can still commit earlier intents: to stop them, "
-        "run ALTER ROLE with NOLOGIN, and end the login's sessions with pg_terminate_backend"
+        "run ALTER ROLE with NOLOGIN, and end the login's sessions with pg_terminate_backend. "
+        "Its stored intents are still sent: see `postseal intent list`"
     )
