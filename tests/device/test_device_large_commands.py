@@ -11,6 +11,7 @@ from hostile import answer, between, forward, listening
 from plane import Plane, set_url
 
 from postseal.device import Command, Device, background
+from postseal.device.network import http
 from postseal.device.receiving import claims, receive
 from postseal.device.system import uptime_s
 from until import WAIT_LIMIT_S, until
@@ -68,6 +69,28 @@ def test_the_download_of_a_large_command_delays_no_other_project(
             may_end.set()
         until(lambda: plane.states("sensor") == ["delivered"] * 2)
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2
+
+
+@pytest.mark.usefixtures("small_claims")
+def test_a_blocked_download_is_reported_while_it_is_repeated(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """The repeats outlasted a short lease, so the status and the log stayed empty."""
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 2 * WAIT_LIMIT_S)
+    monkeypatch.setattr(http, "NOTABLE_DELAY_S", 0)
+    is_open = threading.Event()
+
+    def block(_request: bytes, response: bytes) -> bytes:
+        return answer("403 Forbidden", b"<html>") if b'"envelope"' in response and not is_open.is_set() else response
+
+    def list_codes() -> list[str]:
+        return [each.code for each in device.status().conditions]
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(block), device.connected(print):
+        until(lambda: "command_blocked" in list_codes())
+        is_open.set()
+        until(lambda: plane.states("sensor") == ["delivered"] and "command_blocked" not in list_codes())
 
 
 @pytest.mark.parametrize("projects", [("apollo",), ("apollo", "zeus")])

@@ -266,6 +266,7 @@ class HttpClient:
         self.flow = ""  # Separates the timeouts of POST requests with the same path.
         self.on_activity: Callable[[], object] = lambda: None  # Called for each part of a response, and each timeout.
         self.on_delay: Callable[[Unreachable], object] = lambda _: None  # Gets the last refusal of a delayed request.
+        self.on_refusal: Callable[[Unreachable], object] = lambda _: None  # Gets each refusal while the delay lasts.
         self.may_skip_pause = False  # Whether the next request ignores `Refusals`.
         self.session, self.connection = session, Connection(group=session)
         self.failover = Failover(self.connection, session.last_response, self.blames_address)
@@ -410,6 +411,8 @@ class HttpClient:
                             raise (lost if lost and not isinstance(error, RequestLost) else error) from None
                         late_refusal = error if time.monotonic() >= refused_s + NOTABLE_DELAY_S else None
                         lost = lost if _may_be_limit(error) else error
+                        if late_refusal:
+                            self.on_refusal(late_refusal)
             finally:
                 self._is_long_poll, self._large_until_s = False, min(self._large_until_s, system.uptime_s())
                 if self.connection.is_closed:  # `close` waits only briefly for this lock.

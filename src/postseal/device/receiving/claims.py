@@ -105,7 +105,7 @@ def _read_claim(response: Response, token: str) -> Claim:
     return msgspec.structs.replace(claim, sent_s=response.sent_s)
 
 
-def _is_blocked(error: Unreachable) -> bool:
+def is_blocked(error: Unreachable) -> bool:
     """Whether the content of the request or its response may be the cause."""
     return isinstance(error, RequestLost) and not isinstance(error, Throttled)
 
@@ -344,7 +344,7 @@ class Claims:
 
     def is_hopeless(self, error: Unreachable, lease_ends_s: float) -> bool:
         """Whether to give up a lease after this error. Only a claim that works rules out an outage."""
-        return self.succeeded_s > lease_ends_s + (0 if _is_blocked(error) else PATIENCE_S)
+        return self.succeeded_s > lease_ends_s + (0 if is_blocked(error) else PATIENCE_S)
 
     def _renew(self, lost: _SentClaim) -> Claim:
         for _ in range(2):  # An outage may end between the renewal and the check.
@@ -383,7 +383,7 @@ class Claims:
                 tries += 1
                 status = error.status if isinstance(error, ForeignResponse) else 0
                 is_brief = status in BRIEF_STATUSES and tries < DOWNLOAD_TRIES
-                is_cut = _is_blocked(error) and error.code == Unreachable.code and tries < CUT_DOWNLOAD_TRIES
+                is_cut = is_blocked(error) and error.code == Unreachable.code and tries < CUT_DOWNLOAD_TRIES
                 is_misrouted = http.failover.should_repeat and tries < DOWNLOAD_TRIES
                 if self.stop.is_set() or ((is_brief or is_cut or is_misrouted) and uptime_s() < until_s):
                     self.stop.wait(backoff.pause_s(None))
@@ -391,7 +391,7 @@ class Claims:
                 if download.claim.listing and tries == 1 and not status:  # Rule 8
                     download.claim.listing, download.claim.is_harmless = None, False
                 elif self.is_hopeless(error, download.ends_s) or (
-                    _is_blocked(error) and not self._is_service_down(http)
+                    is_blocked(error) and not self._is_service_down(http)
                 ):
                     self._shrink_bytes(download.claim.request.get("maxBytes", 0))
                     if download.count > 1 and not download.is_split:

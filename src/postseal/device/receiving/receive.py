@@ -31,7 +31,7 @@ from postseal.device.network.connection import TimedOut
 from postseal.device.network.failover import MAX_ADDRESSES
 from postseal.device.network.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.network.responses import LONGEST_PAUSE_S
-from postseal.device.receiving.claims import LEASE_MARGIN_S, SHORT_POLLS_S, Claim, Claims, Delay, Download
+from postseal.device.receiving.claims import LEASE_MARGIN_S, SHORT_POLLS_S, Claim, Claims, Delay, Download, is_blocked
 from postseal.device.receiving.commands import Handlers
 from postseal.device.receiving.dispatch import RETRY_OVERDUE_S, Dispatcher, Handling, Lease, ReceiveReport
 from postseal.device.receiving.results import Results, prune_received
@@ -59,6 +59,7 @@ FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of 
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
+BLOCKED_ADVICE: Final = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
     " A large command on a slow link can need ten minutes."
@@ -509,11 +510,18 @@ class Receiver:
 
     def _download_on_own_connection(self, download: Download) -> Claim | None:
         http = self._call.downloads[download.first.project] = HttpClient(self._http.session)
-        http.on_activity = self._home.show_receiving
+        http.on_activity, http.on_delay = self._home.show_receiving, self._http.on_delay
+        http.on_refusal = partial(self._report_refusal, download.first)
         try:
             return self._download(download, http)
         finally:
             self._call.downloads.pop(download.first.project).close()
+
+    def _report_refusal(self, attempt: Attempt, error: Unreachable) -> None:
+        """Report a download while it is repeated, because the repeats can outlast the lease or the process."""
+        if is_blocked(error):
+            problem = f"a command does not get through ({error.problem})"
+            self._failures.report(attempt, "command_blocked", problem, f"{BLOCKED_ADVICE} {CANCEL_ADVICE}")
 
     def _download(self, download: Download, http: HttpClient) -> Claim | None:
         project, subject = download.first.project, f"commands of {download.first.project}"
@@ -535,6 +543,8 @@ class Receiver:
             else:
                 self._call.errors[project] = error
             return None
+        if not (earlier or claim) and (latest := self._conditions.get(subject)) and latest.code == "command_blocked":
+            return None  # The lease has ended during the repeats, so the next attempt may be blocked too.
         if (not earlier or (claim and earlier.code == Unreachable.code)) and project not in self._claims.downloads:
             self._conditions.clear(subject)
         return claim
@@ -551,8 +561,7 @@ class Receiver:
             retry = time.strftime("after %Y-%m-%d %H:%M:%SZ", time.gmtime(time.time() + lease_s))
         problem, code, advice = f"a command does not get through ({error.problem})", error.code, error.advice
         if code != "link_too_slow":
-            code = "command_blocked"
-            advice = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
+            code, advice = "command_blocked", BLOCKED_ADVICE
         advice = advice.replace(RETRIES, "If this persists,")
         advice = f"The device tries again {retry}. {advice} {CANCEL_ADVICE}"
         self._failures.report(attempt, code, problem, advice)
