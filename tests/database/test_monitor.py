@@ -126,6 +126,24 @@ def test_a_busy_backend_of_a_killed_server_does_not_block_the_next_start(home: P
             assert query(server, "SELECT 1") == [(1,)]
 
 
+def test_a_busy_backend_does_not_hide_that_the_server_was_killed(home: Path, monkeypatch: pytest.MonkeyPatch):
+    paths, log, signals = Home(home), Log().logger, list[int]()
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    with start(home) as killed, closing(psycopg.connect(killed.dsn, options="-c statement_timeout=2min")) as busy:
+        busy.pgconn.send_query(b"DO $$ BEGIN RAISE LOG 'looping'; LOOP END LOOP; END $$")
+        until(lambda: "looping" in paths.log_file.read_text())
+        kill_postmaster(home, signal.SIGKILL)
+        monkeypatch.setattr(embedded, "UNRESPONSIVE_SECONDS", 600)
+        try:
+            with (
+                pytest.raises(StartupError, match="has stopped"),
+                embedded.monitor(paths, Disk(paths, min_free_bytes=0, log=log), log),
+            ):
+                until(lambda: signals)
+        finally:
+            os.kill(busy.info.backend_pid, signal.SIGKILL)
+
+
 def test_only_the_directorys_own_postgres_processes_count_as_orphans(folder: Path, home: Path):
     other = open_home(folder / "other")
     with start(home), other.lock_file("server"):

@@ -803,7 +803,8 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
                 if ping(home) == pq.Ping.OK:
                     answered_at = time.monotonic()
                     continue
-                if server_lives(home) and time.monotonic() - answered_at < UNRESPONSIVE_SECONDS:
+                was_killed = living_pid(home) is None and _find_orphans(home)
+                if server_lives(home) and not was_killed and time.monotonic() - answered_at < UNRESPONSIVE_SECONDS:
                     continue  # PostgreSQL recovers from a crashed session by itself
             except OSError as error:  # the data directory may be gone
                 if error.errno in OUT_OF_RESOURCES:  # a local shortage is not a failure of the server
