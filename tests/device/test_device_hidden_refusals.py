@@ -10,12 +10,15 @@ import pytest
 from hostile import answer, between, forward, listening
 from plane import PROJECT, Opened, Plane, send, set_url
 
+from postseal.correlation import new_correlation_id
 from postseal.device import Device, Unreachable, identity
 from postseal.device.enrolment import enrol
 from postseal.device.identity import read_identity
 from postseal.device.network import http
 from postseal.device.receiving import claims
 from postseal.device.storage.home import Home
+from postseal.errors import Reason
+from postseal.registry.authentication import Authenticator, RateLimited
 from postseal.wire.identity import generate_credential
 from until import until
 
@@ -249,6 +252,24 @@ def test_a_gateways_page_in_place_of_the_401_causes_a_recovery_only_after_the_ex
         set_url(device, f"http://127.0.0.1:{port}")
         device.sync(retry_for_s=0)
     assert plane.numbers("sensor") == ([1] if is_expired else [])
+
+
+def test_a_neighbour_that_uses_up_the_addresses_permits_does_not_prevent_a_recovery(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    charge = Authenticator.charge
+
+    async def charge_only_proven(self: Authenticator, peer: str, *, proven: str = "", **_: bool) -> str:
+        if not proven:
+            raise RateLimited(Reason.PEER_RATE_LIMITED, self.limiter.take(peer), new_correlation_id())
+        return await charge(self, peer, proven=proven)
+
+    monkeypatch.setattr(Authenticator, "charge", charge_only_proven)
+    plane.query(EXPIRE)
+    use_unknown_credential(device)
+    device._store.write("UPDATE device SET credential_expires_ms = 1")
+    send(device, 1)
+    assert device.sync(retry_for_s=0).acknowledged == 1
 
 
 def test_a_passing_login_portal_does_not_delay_the_recovery(plane: Plane, device: Device):

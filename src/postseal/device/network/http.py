@@ -244,7 +244,7 @@ class Session:
         """Ask for a new credential after all known ones were refused."""
 
     def check_credential(self, http: "HttpClient", doubted: str, status: int) -> None:
-        """Look for a credential that works, after a gateway's response that may hide the service's 401."""
+        """Look for a credential that works, after a response that may hide the service's 401."""
 
 
 class HttpClient:
@@ -331,13 +331,15 @@ class HttpClient:
                 response = self._transmit(method, url, path, body, headers, wait_s)
             except ForeignResponse as error:
                 may_hide_401 = error.status <= HTTPStatus.NOT_FOUND or responses.is_outage(error.status)
-                if may_hide_401 and credential and attempt == 0:
-                    self.session.check_credential(self, credential, error.status)
-                    if self.session.endpoint()[1] != credential:
-                        continue
+                if may_hide_401 and attempt == 0 and self._replace_credential(credential, error.status):
+                    continue
                 raise
             if response.problem:
                 response.on_verified()
+            # The service gives this reason in place of a 401 if other clients at this address have failed too often.
+            may_hide_401 = response.reason == Reason.PEER_RATE_LIMITED
+            if may_hide_401 and attempt == 0 and self._replace_credential(credential, HTTPStatus.TOO_MANY_REQUESTS):
+                continue
             if credential is None or response.reason != Reason.UNAUTHENTICATED:
                 return response
             refused.append(credential)
@@ -348,6 +350,13 @@ class HttpClient:
             " If the credential is valid, check that no proxy changes the Authorization header."
         )
         raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
+
+    def _replace_credential(self, doubted: str | None, status: int) -> bool:
+        """Check a credential that the service may have refused, and return whether the session now has another."""
+        if not doubted:
+            return False
+        self.session.check_credential(self, doubted, status)
+        return self.session.endpoint()[1] != doubted
 
     def require_connection(self, url: str) -> None:
         """Raise Unreachable if no connection to the service or its proxy opens. Nothing is sent to the service."""

@@ -85,6 +85,8 @@ class Response:
         if self.problem:
             action = "asks the device to retry later" if self.problem.retryable else "refused the request"
             remedy = "ask the service's operator"
+            if self.reason == Reason.PEER_RATE_LIMITED:
+                remedy = "look for clients at this address that use invalid credentials or codes"
             if headers := CHANGED_HEADERS.get(self.reason):
                 remedy = f"look for a proxy that changes the request's body or removes its {headers}"
             advice = f"{RETRIES} {remedy}."
@@ -154,7 +156,7 @@ _REDIRECT_HINT: Final = (
 )
 _STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
     **dict.fromkeys((301, 302, 303, 307, 308), (ForeignResponse, _REDIRECT_HINT)),
-    400: (ForeignResponse, " The gateway may demand a client certificate, which this client cannot send."),
+    400: (ForeignResponse, " The gateway may expect https://, or a client certificate, which this client cannot send."),
     401: (
         HiddenRefusal,
         " The gateway demands its own login, or hides that the credential is revoked or no longer valid.",
