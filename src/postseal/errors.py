@@ -147,7 +147,11 @@ def unavailable(correlation_id: bytes, event_identity: bytes | None = None, why:
 
 
 class PostsealError(Exception):
-    """Base class of all postseal errors."""
+    """Base class of all postseal errors. They can be pickled, so a process pool can return them."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Bypass `__init__`, whose parameters differ from `args` in most subclasses."""
+        return Exception.__new__, (type(self), *self.args), vars(self)
 
 
 class Refused(PostsealError):
