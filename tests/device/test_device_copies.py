@@ -16,6 +16,7 @@ from postseal.cli import own_device
 from postseal.database.access import Access
 from postseal.device import Command, Device, DeviceError
 from postseal.device.enrolment import enrol
+from postseal.device.identity import KeyStore, read_identity
 from postseal.device.network import http
 from postseal.device.receiving import receive
 from postseal.device.sending import outbox, sender, sync
@@ -204,6 +205,14 @@ def test_a_recovery_skips_what_a_clone_sends_during_the_rotation(home: Path, tmp
         clone.recover()
     send(clone, 2)
     assert clone.sync().acknowledged == 1
+
+
+def test_a_recovery_does_not_keep_the_key_of_an_unfinished_rotation(device: Device):
+    """A copy of the home has that key too."""
+    shared = KeyStore(device._home).generate().keyid
+    device._store.write("UPDATE device SET rotating = ?", shared)
+    device.recover()
+    assert read_identity(device._store).earlier_keyids[0] == shared
 
 
 def test_restored_device_is_not_renamed_with_events_that_have_arrived(plane: Plane, home: Path, tmp_path: Path):

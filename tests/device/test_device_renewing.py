@@ -286,4 +286,4 @@ def test_the_limit_of_keys_is_named(plane: Plane, home: Path, device: Device, mo
     for add_key in (device.rotate_key, device.recover, lambda: plane.enrol(home, "sensor", adds_key=True)):
         with pytest.raises(NotEnrolled, match=r"too many keys.*operator to revoke"):
             add_key()
-    assert device._home.conditions.get("recovery") is None  # Another recovery can work after a revocation.
+    assert "revoke them. Then run `postseal device init --recover`" in str(device._home.conditions.get("recovery"))

@@ -461,6 +461,9 @@ class Device:
             except NotEnrolled as error:
                 if error.code in {*REFUSALS, "key_refused"}:  # Another attempt cannot help.
                     self._home.conditions.report_error("recovery", error)
+                elif error.code == "too_many_keys":
+                    advice = f"{error.advice} Then run `postseal device init --recover` again."
+                    self._home.conditions.report("recovery", error.code, f"recovery: {error.problem}", advice)
                 raise
             except Unreachable as error:
                 advice = error.advice.replace(RETRIES, "Repeat the recovery. If this persists,")

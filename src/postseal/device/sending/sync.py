@@ -22,7 +22,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
-from postseal.device.identity import KEYRING_ADVICE, KeyStore, Kinds, Renewer, is_waiting_for_keyring
+from postseal.device.identity import KEYRING_ADVICE, KeyStore, Kinds, Renewer, is_waiting_for_keyring, read_identity
 from postseal.device.logs import name_projects
 from postseal.device.network.http import Backoff, HttpClient, upkeep_pause_s
 from postseal.device.network.responses import naming_request
@@ -263,6 +263,8 @@ class Syncer:
             return [fetch_stream(http, self._store, each.project) for each in self._outbox.streams(with_retained=True)]
 
         remotes = fetch_all()
+        if read_identity(self._store).rotating:  # Another copy may have the key of this unfinished rotation.
+            renewer.rotate_key()
         renewer.rotate_key()
         with suppress(Unreachable):
             remotes = fetch_all()  # Another copy of the device may have sent during the rotation.
