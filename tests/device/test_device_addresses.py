@@ -147,7 +147,8 @@ def test_an_earlier_failure_does_not_repeat_a_batch_that_took_another_way(monkey
     """Regression: after an HTTP outage, each batch was published to NATS twice."""
     client, exchanges = HttpClient(Session("http://127.0.0.1:1")), list[None]()
     client.failover.should_repeat = True
-    monkeypatch.setattr(client, "_exchange", lambda *_: exchanges.append(None) or SimpleNamespace(problem=None))
+    response = SimpleNamespace(problem=None, reason="")
+    monkeypatch.setattr(client, "_exchange", lambda *_: exchanges.append(None) or response)
     client.get("/")
     assert len(exchanges) == 1
 
