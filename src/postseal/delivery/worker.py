@@ -30,7 +30,7 @@ from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
 from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_S, Concurrency, Due, TenantScheduler
-from postseal.errors import TenantFenced, Unavailable
+from postseal.errors import DatabaseBusy, TenantFenced, Unavailable
 from postseal.limits import Rate, RateLimiter, metered, paused
 from postseal.logs import cause_of, log_error, logging_errors
 from postseal.registry.counters import Outcomes
@@ -142,6 +142,8 @@ class _Batch:
     renewed_s: float = 0.0
     gone: dict[int, Lease] = field(default_factory=dict[int, Lease])
     """A lease that got a 410 after its destination had failed for three days, by stream."""
+    timeouts: Counter[int] = field(default_factory=Counter[int])
+    """Settlements that timed out in the database, by stream."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -538,21 +540,26 @@ class Worker:
 
     async def _settle(self, batch: _Batch) -> None:
         """Settle the finished pushes. In a database outage, keep each result until both its lease and any pause end."""
-        results = {push: self._decide(push) for push in batch.unsettled if push not in batch.sending}
-        if not results:
-            return
+        finished = batch.unsettled.difference(batch.sending)
+        for pushes in _split_for_settling(finished, batch.timeouts):
+            try:
+                await self._commit_results(batch, {push: self._decide(push) for push in pushes})
+            except Unavailable as error:
+                if isinstance(error, DatabaseBusy):
+                    batch.timeouts.update({push.lease.stream for push in pushes})
+                now_s = inf if isinstance(error, TenantFenced) else self._clock()
+                overdue = {push for push in finished if now_s >= max(push.leased_until_s, push.paused_until_s)}
+                self._abandon(batch, overdue & batch.unsettled)
+                return
+
+    async def _commit_results(self, batch: _Batch, results: Mapping[_Push, Settlement]) -> None:
         settle = partial(queue.settle, tenant=batch.tenant, settlements=list(results.values()), commit=True)
-        try:
-            settled = await self._database.exchange(settle, tenant=batch.tenant)
-        except Unavailable as error:
-            now_s = inf if isinstance(error, TenantFenced) else self._clock()
-            self._abandon(batch, {push for push in results if now_s >= max(push.leased_until_s, push.paused_until_s)})
-        else:
-            batch.unsettled.difference_update(results)
-            self._record(batch, results, settled)
-            if ordered := [push.lease.stream for push in results if push.lease.is_ordered]:
-                self._scheduler.done([Due(batch.tenant, each, fresh_due=True, retries_due=False) for each in ordered])
-                self.wake()
+        settled = await self._database.exchange(settle, tenant=batch.tenant)
+        batch.unsettled.difference_update(results)
+        self._record(batch, results, settled)
+        if ordered := [push.lease.stream for push in results if push.lease.is_ordered]:
+            self._scheduler.done([Due(batch.tenant, each, fresh_due=True, retries_due=False) for each in ordered])
+            self.wake()
 
     def _abandon(self, batch: _Batch, pushes: set[_Push]) -> None:
         """Stop settling, and let the leases expire. A requested pause is still stored, as all workers must obey it."""
@@ -704,6 +711,18 @@ async def _build_request(lease: Lease, target: Target) -> PushRequest | Code:
     except Exception as error:  # noqa: BLE001 - a damaged delivery or secret must not affect the rest of the batch
         _log.error("sender_failed", tenant=lease.tenant, delivery=str(lease.delivery), **cause_of(error))
         return Code.SENDER_FAILED
+
+
+def _split_for_settling(pushes: set[_Push], timeouts: Counter[int]) -> list[set[_Push]]:
+    """Divide pushes into transactions. One is enough until a settlement times out.
+
+    A lock on one destination may have caused that timeout. Each destination then gets its own transaction, and the
+    destinations with the most timeouts go last.
+    """
+    if not timeouts:
+        return [pushes] if pushes else []
+    streams = sorted({push.lease.stream for push in pushes}, key=lambda stream: timeouts[stream])
+    return [{push for push in pushes if push.lease.stream == stream} for stream in streams]
 
 
 def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: Claimed) -> Sequence[Due]:

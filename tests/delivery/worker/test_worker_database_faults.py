@@ -105,6 +105,20 @@ async def test_a_settlement_is_abandoned_when_the_lease_expires(access: Access, 
     assert stages(access) == {"delivered": 5}
 
 
+@pytest.mark.parametrize("locked", [0, 1])
+async def test_a_locked_destination_does_not_keep_the_rest_of_its_batch_from_settling(
+    access: Access, database: Database, locked: int
+):
+    both = [make_destination(access, name, queued=2) for name in ("first", "second")]
+    with as_owner(access) as locking:
+        locking.execute("BEGIN")
+        locking.execute("SELECT FROM destination_health WHERE stream = %s FOR UPDATE", [both[locked].stream])
+        batch = asyncio.create_task(run_batch(batch_worker(database, at_once())))
+        await until_async(lambda: stages(access, both[1 - locked]) == {"delivered": 2})
+        locking.execute("ROLLBACK")
+    assert await batch == Counts(claimed=4, delivered=4)
+
+
 def paused_for_s(access: Access) -> float:
     query = "SELECT coalesce(extract(epoch FROM paused_until - now())::float8, 0) FROM destination_health"
     return sql(access, query)[0][0]
