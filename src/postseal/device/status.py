@@ -22,7 +22,7 @@ from postseal.device.receiving.watcher import check_handlers
 from postseal.device.report import read_saved_state
 from postseal.device.sending.outbox import Outbox, Stream
 from postseal.device.sending.sender import rejected_condition
-from postseal.device.storage.conditions import HAS_SIZE_LIMIT, UPKEEP_SUBJECTS, Condition, Conditions, condition_log
+from postseal.device.storage.conditions import UPKEEP_SUBJECTS, Condition, Conditions, condition_log
 from postseal.device.storage.database import disk_full
 from postseal.device.storage.files import INODE_ADVICE, SPACE_ADVICE
 from postseal.device.storage.home import Home
@@ -179,7 +179,7 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
     if (condition.subject, condition.code) == ("outbox", "outbox_full"):  # Only the application knows its limit.
         return any(stream.pending or stream.rejected for stream in streams)
     if condition.code == "disk_full" and condition.subject != "results":  # Results wait until the next sync.
-        return not has_room or HAS_SIZE_LIMIT in condition.advice  # This process may have no such limit.
+        return not has_room or condition.has_size_limit  # This process may have no such limit.
     return condition.code not in {"stuck", "handler_hangs"}  # `Home.find_stuck` and `check_handlers` check the locks.
 
 

@@ -56,6 +56,7 @@ class Condition(msgspec.Struct, frozen=True):
     pid_namespace: int = 0
     delivery: str = ""  # The failed command, if the subject names only its project.
     attempt: int = 0  # That command's failed attempt, if known.
+    has_size_limit: bool = False  # Whether the process's file size limit may have caused a `disk_full`.
 
     def __str__(self) -> str:
         return f"{self.text}. {self.advice}" if self.advice else self.text
@@ -97,13 +98,14 @@ class Conditions:
         # Closing aborts requests, whose errors are not faults. A crash is stored, because its marker is then removed.
         if self.is_closed and code != "handler_died":
             return
-        if code == "disk_full" and subject != "results" and _may_be_size_limit(self._folder):
+        has_size_limit = code == "disk_full" and subject != "results" and _may_be_size_limit(self._folder)
+        if has_size_limit:
             advice = f"{advice} {HAS_SIZE_LIMIT}"
         previous = self.get(subject)
         since_ms = previous.since_ms if previous and previous.code == code else None
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
         process = os.getpid(), read_pid_namespace()
-        condition = Condition(subject, code, text, advice, since_ms, *process, delivery, attempt)
+        condition = Condition(subject, code, text, advice, since_ms, *process, delivery, attempt, has_size_limit)
         # The new device would not clear a condition about the previous device's commands or events.
         if condition != previous and (code != HomeReplaced.code or subject in ("sending", "receiving")):
             self._write(condition)
