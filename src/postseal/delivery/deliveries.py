@@ -455,6 +455,17 @@ class TenantDelivery(Request):
     delivery: DeliveryId
 
 
+def _as_sentence(advice: str) -> str:
+    return f"{advice[0].upper()}{advice[1:]}."
+
+
+def _advise_on_dead_letter(code: Code, status: int | None) -> str:
+    if code == Code.REJECTED:
+        return "The device's refusal is final. Use `postseal dead-letter dismiss`."
+    fix = _as_sentence(advise(code, status) or "fix the cause")
+    return fix if code == Code.UNTRUSTED else f"{fix} To send it again, use `postseal dead-letter redrive`."
+
+
 def _view(delivery: Document) -> View:
     hidden = ("tenant", "stream", "attempts", "attemptLimit")
     record = {name: value for name, value in delivery.items() if value is not None and name not in hidden}
@@ -462,17 +473,12 @@ def _view(delivery: Document) -> View:
     status = attempts[-1].get("status") if attempts and attempts[-1]["code"] == code else None
     if delivery["state"] == "dead":
         record["why"] = f"Attempt {delivery['attempt']} failed ({code}), and the delivery is now a dead letter."
-        cause = advise(code, status) or "fix the cause"
-        record["advice"] = f"{cause[0].upper()}{cause[1:]}."
-        if code == Code.REJECTED:
-            record["advice"] = "The device's refusal is final. Use `postseal dead-letter dismiss`."
-        elif code != Code.UNTRUSTED:
-            record["advice"] += " To send it again, use `postseal dead-letter redrive`."
+        record["advice"] = _advise_on_dead_letter(code, status)
     elif "why" in record:
         record["why"] = record["why"]["sentence"]
         if delivery["why"]["code"] == Wait.BACKING_OFF:
-            cause = ADVICE_BY_STATUS.get(status or 0, "fix the cause")
-            record["advice"] = f"{cause[0].upper()}{cause[1:]}. Then skip the wait with `postseal delivery send-now`."
+            fix = _as_sentence(ADVICE_BY_STATUS.get(status or 0, "fix the cause"))
+            record["advice"] = f"{fix} Then skip the wait with `postseal delivery send-now`."
         elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":
             record["advice"] = "Resume its deliveries with `postseal destination enable`."
     if delivery["state"] in ("pending", "delivering"):  # The limit would confuse: refunds and redrives raise it.

@@ -582,17 +582,24 @@ class Pool:
             return False
         if address is None:  # No address of the proxy has accepted the connection in time.
             return True
-        request = f"OPTIONS * HTTP/1.1\r\nHost: {self.proxy.authority()}\r\nMax-Forwards: 0\r\n\r\n"
         try:
-            async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
-                nowhere = Origin(tls=False, host="", port=0)
-                connection = await self.connect_by_proxy(nowhere, [address], Caller(""), Peers())
-                response = await connection.request(request.encode())
-                connection.close()
+            status = await self._probe_proxy(self.proxy, address)
+        except (TimeoutError, ProxyFailed):
+            return True
         except OSError as error:
             # Even a working proxy may close the connection here, so that counts only if the push failed the same way.
-            return isinstance(error, (TimeoutError, ProxyFailed, type(failure)))
-        return isinstance(failure, UnexplainedFailure) and response.status in _BALANCER_STATUSES
+            return isinstance(error, type(failure))
+        return isinstance(failure, UnexplainedFailure) and status in _BALANCER_STATUSES
+
+    async def _probe_proxy(self, proxy: Origin, address: str) -> int:
+        """Send a request that the proxy must answer itself (RFC 9110, section 7.6.2). Returns the response's status."""
+        request = f"OPTIONS * HTTP/1.1\r\nHost: {proxy.authority()}\r\nMax-Forwards: 0\r\n\r\n"
+        async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
+            nowhere = Origin(tls=False, host="", port=0)
+            connection = await self.connect_by_proxy(nowhere, [address], Caller(""), Peers())
+            response = await connection.request(request.encode())
+            connection.close()
+        return response.status
 
     def drain(self, connection: Connection) -> None:
         """Give a response body DRAIN_TIMEOUT_S to end. Beyond MAX_DRAINING, close the slowest connection."""
