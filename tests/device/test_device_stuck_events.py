@@ -8,9 +8,11 @@ import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, forward, listening, problem
@@ -23,6 +25,8 @@ from postseal.device.network import http
 from postseal.device.network.responses import LONGEST_PAUSE_S
 from postseal.device.sending import batches, sender, sync
 from postseal.errors import OutboxFull
+from postseal.registry import kinds
+from postseal.registry.kind_schemas import infer_schema
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -349,6 +353,45 @@ def test_an_unwritable_outbox_skips_no_backlog_after_an_outage(plane: Plane, dev
     with through(device, plane, lambda _: losses.pop() if losses else None):
         syncer._send_unrecorded(OutboxFull("the disk is full"), 600, threading.Event())
     assert plane.retained("sensor").keys() >= {*range(4, 10)}
+
+
+def test_an_unwritable_outbox_leaves_no_gap_after_a_probe(plane: Plane, device: Device):
+    """The smallest event is the probe. Here it is the newest, and the upload used to continue after it."""
+    send(device, *range(1000, 1008), 1)
+    syncer, losses = device._workers.syncer, [b""]
+    [(project, _)] = syncer._streams()
+    project.batcher.size.max_bytes = 1
+    with through(device, plane, lambda _: losses.pop() if losses else None):
+        error = syncer._send_unrecorded(OutboxFull("the disk is full"), 600, threading.Event())
+    assert plane.cursor("sensor") == (9, 9)
+    assert error.problem == "the service received 9 events, but they stay pending here: the disk is full"
+
+
+def test_an_unwritable_outbox_resends_an_event_whose_kind_was_added(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    device.send_all([Event("acme.later", {"text": "x"}), Event("heartbeat", beat(2))])
+    syncer = device._workers.syncer
+    upload = partial(syncer._send_unrecorded, OutboxFull("the disk is full"), 0, threading.Event())
+    monkeypatch.setattr(sender.Backoff, "pause_s", lambda *_: 0.0)
+    assert "Readers get no later events" in upload().problem
+    plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.later", "text": "x"}])))
+    assert "Readers" not in upload().problem
+    assert plane.cursor("sensor") == (2, 2)
+    assert device.status().conditions == []
+
+
+def test_a_full_disk_does_not_repeat_a_whole_batch_in_each_sync(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    send(device, *range(1, 21))
+    monkeypatch.setattr(device.outbox, "settle", Mock(side_effect=OutboxFull("the disk is full")))
+    lines: list[int] = []
+    with through(device, plane, lambda body: lines.append(body.count(b"payloadType"))):
+        for _ in range(3):
+            with pytest.raises(OutboxFull):
+                device.sync()
+    assert lines == [20, 20, 1, 1]
 
 
 def test_the_message_names_the_first_of_several_oversized_events(plane: Plane, device: Device):

@@ -34,7 +34,15 @@ from postseal.device.network.responses import (
     is_filtered,
     naming_request,
 )
-from postseal.device.sending.batches import Batcher, Pause, Verdict, count_bytes, post_batch
+from postseal.device.sending.batches import (
+    MAX_EVENT_PAUSE_S,
+    SMALLEST_BATCH_BYTES,
+    Batcher,
+    Pause,
+    Verdict,
+    count_bytes,
+    post_batch,
+)
 from postseal.device.sending.events import PendingEvent, has_result_value, make_heartbeat
 from postseal.device.sending.outbox import RESTORED, Outbox, Stream
 from postseal.device.storage.conditions import Condition, condition_log
@@ -235,7 +243,10 @@ class Sender:
         self._is_refused = False  # The last reconciliation found no access to the project, or a sequence conflict.
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
         self._unlogged_rejections, self._rejections_logged_s = 0, -math.inf
-        self.gap_cause = ""  # Why the service has a gap that only a write to the outbox can close.
+        self.gap_cause = ""  # Why the service has a gap, which an unwritable outbox cannot fill.
+        self._has_final_refusal = False  # Whether resending cannot close that gap.
+        self._gap_backoff, self._gap_retry_s = Backoff(), 0.0
+        self._gap_backoff.longest_s = MAX_EVENT_PAUSE_S
         self.unrecorded_error: Unreachable | None = None  # Why the upload from an unwritable outbox failed.
 
     @property
@@ -330,6 +341,8 @@ class Sender:
             batcher.paused = {}
             return
         batcher.load_stuck()
+        if self._unrecorded:  # The outbox may still be unwritable, and the service already has these events.
+            batcher.size.max_bytes = SMALLEST_BATCH_BYTES
         try:
             while not job.stop.is_set() and (step := self._send_batch(job)) is not _Step.DONE:
                 batcher.store_stuck()
@@ -340,7 +353,7 @@ class Sender:
                 if step in (_Step.PROGRESS, _Step.STUCK):
                     job.progress_s = time.monotonic()
                 if step is _Step.PROGRESS:
-                    self.pause, self._unrecorded, self.gap_cause = None, 0, ""
+                    self.pause, self._unrecorded, self.gap_cause, self._has_final_refusal = None, 0, "", False
                     if time.monotonic() >= deadline_s and not self._outbox.has_pending(self.project, newest):
                         return  # Waiting for later events might never end.
                 elif batcher.failure and job.idle_s > max(retry_for_s, TIMEOUTS_S) and not batcher.had_more_time:
@@ -363,7 +376,8 @@ class Sender:
             self.batcher.suspects, self.batcher.failure, self.unrecorded_error = {}, None, None
             self.batcher.reach = 0  # With newest first, `_unrecorded` would skip the older events.
             try:
-                return self._attempt_unrecorded(job)
+                self._attempt_unrecorded(job)
+                return self._resend_skipped(job)
             except DeviceError as error:
                 if isinstance(error, OutboxFull | HomeUnusable) and not isinstance(error, Unrepairable):
                     return None  # The caller reports the disk.
@@ -407,8 +421,7 @@ class Sender:
         """
         batcher, last_held = self.batcher, list[PendingEvent]()
         while not job.stop.is_set() and (events := last_held or batcher.next(self._unrecorded)):
-            skipped = [pause.error for number, pause in batcher.suspects.items() if number != events[0].number]
-            result = None
+            skipped, result = None if last_held else self._find_skipped(events[0]), None
             if last_held:
                 with suppress(RequestLost):  # This loss leaves no gap, so the batcher must not suspect the event.
                     result = self._post(job, last_held)
@@ -419,10 +432,13 @@ class Sender:
                 if batcher.failure and job.idle_s > TIMEOUTS_S:
                     break
                 continue
-            if skipped and not self.gap_cause:
-                self.gap_cause = skipped[0].problem
             if reason := self._check_refusals(events, result[0]):
                 return reason
+            if skipped:  # The batch was out of order, so the events between `skipped` and the batch must still go.
+                pause = batcher.paused.get(skipped.number)
+                cause = pause.error.problem if pause else f"sequence {skipped.sequence} is not acknowledged"
+                self._unrecorded, self.gap_cause = skipped.sequence, self.gap_cause or cause
+                continue
             verdicts = [each for each in result[0] if each.reason not in CONTENT_REASONS]
             if any(each.retryable for each in verdicts):
                 raise _deferred()
@@ -434,11 +450,39 @@ class Sender:
             job.report.acknowledged += acknowledged
             self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
             if not self.gap_cause and (held := result[0][-1].contiguous_through) > self._unrecorded:
-                found = self._outbox.load([*self._outbox.pending_sizes(self.project, 1, held - 1)])
-                last_held = [event for event in found if event.sequence == held]
+                last_held = self._load_sequence(held)
         if error := batcher.failure or next((pause.error for pause in batcher.paused.values()), None):
             raise error
         return None
+
+    def _find_skipped(self, first: PendingEvent) -> PendingEvent | None:
+        """Return the next unsent event, unless the batch begins with it."""
+        numbers = self._outbox.pending_sizes(self.project, 1, self._unrecorded).keys() - {first.number}
+        return next(iter(self._outbox.load([*numbers])), None)
+
+    def _load_sequence(self, sequence: int) -> list[PendingEvent]:
+        """Return a batch of the pending event with this sequence. It is empty if there is no such event."""
+        found = self._outbox.load([*self._outbox.pending_sizes(self.project, 1, sequence - 1)])
+        return [event for event in found if event.sequence == sequence]
+
+    def _resend_skipped(self, job: Job) -> None:
+        """Resend the events in the service's gaps one by one, with backoff. Their fault may have ended."""
+        can_close = self.gap_cause and self._unrecorded and not self._has_final_refusal
+        if not can_close or job.stop.is_set() or time.monotonic() < self._gap_retry_s:
+            return
+        self._gap_retry_s = time.monotonic() + self._gap_backoff.pause_s(None)
+        with suppress(RequestLost):  # `gap_cause` already reports the gap.
+            remote = fetch_stream(job.http, self._store, self.project)
+            held = remote.contiguous_through if remote else 0
+            while held < self._unrecorded:
+                if job.stop.is_set() or not (events := self._load_sequence(held + 1)):
+                    return
+                [verdict], _ = self._post(job, events)
+                if not verdict.outcome:
+                    return
+                job.report.acknowledged += 1
+                held = max(held + 1, verdict.contiguous_through)
+            self.gap_cause = ""
 
     def _check_refusals(self, events: Sequence[PendingEvent], verdicts: list[Verdict]) -> str | None:
         """Record the first refusal that leaves a gap. Return the reason if the service refuses the whole stream."""
@@ -447,8 +491,9 @@ class Sender:
             has_old_key = verdict.reason in KEY_PROBLEMS and event.keyid != read_identity(self._store).keyid
             if verdict.reason in BLOCKED and verdict.reason != Reason.SEQUENCE_CONFLICT and not has_old_key:
                 return verdict.reason
-            needs_filler = verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable
-            if needs_filler and not (verdict.outcome or self.gap_cause):
+            is_final = not (verdict.outcome or verdict.retryable or verdict.reason == Reason.KIND_UNKNOWN)
+            self._has_final_refusal |= is_final
+            if (is_final or verdict.reason == Reason.KIND_UNKNOWN) and not self.gap_cause:
                 self.gap_cause = f"the service refused sequence {event.sequence} ({verdict.reason})"
         return None
 

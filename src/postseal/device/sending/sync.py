@@ -223,6 +223,7 @@ class Syncer:
     def _send_unrecorded(self, error: DeviceError, retry_for_s: float, stop: threading.Event) -> DeviceError:
         """Send from an unwritable outbox. Return the disk's `error`, extended by the result and by other problems."""
         conditions, report, problem, advice = self._home.conditions, SyncReport(), error.problem, error.advice
+        had_gap = any(sender.gap_cause for sender in self._senders.values())
         for sender in self._senders.values():
             sender.unrecorded_error = None
         try:
@@ -236,9 +237,11 @@ class Syncer:
         if report.acknowledged:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
         if gaps := [f"{each.project}: {each.gap_cause}" for each in self._senders.values() if each.gap_cause]:
-            text = f"{name_projects(gaps)}. Readers get no later events until the outbox is writable"
+            text = f"{name_projects(gaps)}. Readers get no later events, possibly until the outbox is writable"
             conditions.report("closing gaps", "gap_open", text, error.advice)
             problem = f"{problem}. {text}"
+        elif had_gap:
+            conditions.clear("closing gaps")
         if not (other := self._find_error(attrgetter("unrecorded_error"))):
             conditions.clear("uploading")
         elif not stop.is_set():
