@@ -95,3 +95,12 @@ async def test_a_misdated_event_does_not_end_a_scan(
     with as_owner(access) as owner:
         owner.execute("UPDATE audit_events SET at = '2001-01-01Z' WHERE id = %s", [ids[-2]])
     assert (await list_events(operator, EventQuery(since_ms=milliseconds(BASE)))).next == ids[-2]
+
+
+async def test_a_page_is_shorter_if_each_event_can_name_many_projects(
+    operator: Operator, ids: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.registry.operation.MAX_LISTED_PROJECTS", 6)
+    operator.projects = frozenset({"apollo", "gemini"})
+    page = await list_events(operator, EventQuery())
+    assert ([event.id for event in page.items], page.next) == (ids[-3:], ids[-3])

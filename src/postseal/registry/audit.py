@@ -178,6 +178,7 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
         operator.warnings.add(
             "the credential lacks some projects, so events without a project, such as enrolments, are hidden"
         )
+    limit = operator.limit_rows(request.limit)
     await operator.execute(f"SELECT {SET_PLANS}")
     rows = await operator.fetch(
         _ScannedEvent,
@@ -185,10 +186,11 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
         request,
         before=MAX_BIGINT if request.before is None else request.before,
         covers_tenant=covers_tenant,
+        limit=limit,
         max_scanned=MAX_SCANNED,
     )
     events = [Event(*structs.astuple(row)[: len(Event.__struct_fields__)]) for row in rows if row.matches]
-    has_more = rows and (len(rows) == request.limit or rows[-1].ordinal == MAX_SCANNED)
+    has_more = rows and (len(rows) == limit or rows[-1].ordinal == MAX_SCANNED)
     if has_more and not is_forward and request.since_ms is not None:
         has_more = rows[-1].newest_at_ms >= request.since_ms - MAX_DISORDER_MS
     return EventPage(events if is_forward else events[::-1], rows[-1].id if has_more else None)
