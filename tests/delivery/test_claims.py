@@ -320,6 +320,14 @@ def test_an_infinite_due_time_does_not_fail_a_probe(access: Access):
     assert load == [(orders.stream, 0, 0)]
 
 
+def test_a_probe_of_the_newest_delivery_skips_an_old_one_that_a_pause_has_released(access: Access):
+    orders = new_recipient(access)
+    orders.publish(3)
+    orders.as_owner("UPDATE queue SET attempt = 1, due_at = now() WHERE sequence = 1")
+    [(_, _, position)] = transact(access, lambda connection: read_load(connection, orders.tenant, {orders.stream: 1.0}))
+    assert orders.rows("floor(date_part('epoch', due_at) * 1e6)::bigint", "queue")[-1] == (position,)
+
+
 def test_streams_with_something_due_are_found(access: Access):
     names = ["fresh", "retried", "ended", "both", "later", "out", "disabled", "empty"]
     recipients = {name: new_recipient(access, name) for name in names}

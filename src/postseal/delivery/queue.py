@@ -506,7 +506,7 @@ async def settle(
 
 # The probe is chosen by sequence, because a random time would nearly always fall between two bursts of deliveries.
 # The probe may be a retry that is due after every first attempt. The query then returns the scan position of the
-# newest first attempt.
+# newest first attempt. `newest` skips released deliveries, because a release makes an old delivery due again.
 # `oldest` is read only if necessary, because it is slow while an old snapshot is open. See `Due.fresh_from_us`.
 READ_LOAD: LiteralString = """
 SELECT w.stream, cardinality(ARRAY(
@@ -518,7 +518,7 @@ SELECT w.stream, cardinality(ARRAY(
        floor(greatest(date_part('epoch', least(probe.due_at, newest.due_at)), 0) * 1e6)::bigint
 FROM unnest(%(streams)s::bigint[], %(places)s::float8[]) AS w (stream, place)
 LEFT JOIN LATERAL ({fresh} AND w.place < 1 ORDER BY q.due_at LIMIT 1) AS oldest ON true
-LEFT JOIN LATERAL ({fresh} ORDER BY q.due_at DESC LIMIT 1) AS newest ON true
+LEFT JOIN LATERAL ({fresh} AND q.attempt = 0 ORDER BY q.due_at DESC LIMIT 1) AS newest ON true
 LEFT JOIN LATERAL (
     SELECT q.due_at FROM queue q
     WHERE q.tenant = %(tenant)s AND q.stream = w.stream
