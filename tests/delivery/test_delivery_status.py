@@ -9,6 +9,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
+from fleet import as_owner
 from orders import (
     Recipient,
     assert_consistent,
@@ -38,6 +39,7 @@ from postseal.delivery.deliveries import (
     send_delivery_now,
 )
 from postseal.delivery.intents import IntentQuery, list_intents
+from postseal.delivery.pending import PendingDeliveries, send_all_now
 from postseal.delivery.relay import drop_intents, take_intents
 from postseal.errors import AdminError
 from postseal.registry.fields import from_milliseconds, milliseconds
@@ -188,6 +190,25 @@ def test_send_now_for_a_due_delivery_ends_the_pauses_that_only_a_worker_knows(ac
     [delivery] = orders.publish()
     run_operation(access, send_delivery_now, OneDelivery("apollo", str(delivery)))
     assert orders.lease().resumes == 1
+
+
+def test_send_now_names_the_earlier_delivery_of_an_ordered_destination(access: Access):
+    orders = new_recipient(access)
+    orders.as_owner("UPDATE destinations SET unordered = false")
+    _, second = orders.publish(2)
+    with pytest.raises(AdminError, match=r"waits for sequence 1 .*--all --destination orders"):
+        run_operation(access, send_delivery_now, OneDelivery("apollo", str(second)))
+
+
+def test_send_now_for_all_is_audited_once_even_if_it_only_ends_a_workers_pause(access: Access):
+    due, waiting = new_recipient(access, "due"), new_recipient(access, "waiting")
+    waiting.publish()
+    waiting.as_owner("UPDATE queue SET due_at = now() + interval '1 hour'")
+    due.publish()
+    run_operation(access, send_all_now, PendingDeliveries())
+    with as_owner(access) as owner:
+        events = owner.execute("SELECT detail FROM audit_events WHERE action = 'delivery.send-now'").fetchall()
+    assert sorted((each["destination"], each["deliveries"]) for [each] in events) == [("due", 0), ("waiting", 1)]
 
 
 def test_a_delivery_behind_a_rate_limit_does_not_blame_the_workers(access: Access):

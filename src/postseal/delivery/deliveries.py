@@ -526,6 +526,10 @@ async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
         raise AdminError(Reason.CONFLICT, f"the delivery is {found.state}: {advice}")
     if found.destination_disabled_at_ms is not None:
         raise AdminError(Reason.CONFLICT, f"destination {found.destination!r} is disabled: enable it first")
+    if found.behind_sequence:
+        problem = f"the delivery waits for sequence {found.behind_sequence} of its ordered destination"
+        fix = f"retry both with `postseal delivery send-now` and `--all --destination {found.destination}`"
+        raise AdminError(Reason.CONFLICT, f"{problem}: {fix}")
     span = pending.Span(found.stream, through=found.sequence, after=found.sequence - 1)
     if not (await pending.send_now(operator.connection, operator.tenant, [span])).changed:
         if found.attempt == found.attempt_limit:

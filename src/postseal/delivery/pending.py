@@ -301,24 +301,26 @@ async def _change_all(
             continue
         first, *others = (Span(each.stream, each.highest) for each in page.values())
         with operator.skip_if_blocked(tenant, project):
-            transact = operator.for_tenant(tenant).transact
+            transact, audited = operator.for_tenant(tenant).transact, set[int]()
             for spans in ([first], sorted(others)):
                 remaining = spans
                 while remaining:
                     step, remaining = await transact(run_batch, page, remaining)
                     steps.append(step)
+                    audited.update(step.streams)
             # A worker keeps some pauses only in memory, so no stored value shows which push destinations need this.
             if resumes_workers and (pushed := [each for each in page.values() if each.is_push]):
-                await transact(_end_remaining_pauses, pushed)
+                await transact(_end_remaining_pauses, pushed, audited)
     return steps
 
 
-async def _end_remaining_pauses(operator: Operator, pushed: list[_Backlog]) -> None:
+async def _end_remaining_pauses(operator: Operator, pushed: list[_Backlog], audited: set[int]) -> None:
     """End the pauses that workers keep in memory, and the stored pauses of destinations without deliveries."""
     await resume(operator.connection, operator.tenant, [each.stream for each in pushed], keeps_stored_pause=True)
-    if empty := [each for each in pushed if each.is_empty]:  # The first call has locked their rows.
-        await resume(operator.connection, operator.tenant, [each.stream for each in empty])
-        events = [(each.project, {"destination": each.destination, "code": None, "deliveries": 0}) for each in empty]
+    if empty := [each.stream for each in pushed if each.is_empty]:  # The first call has locked their rows.
+        await resume(operator.connection, operator.tenant, empty)
+    if others := [each for each in pushed if each.stream not in audited]:
+        events = [(each.project, {"destination": each.destination, "code": None, "deliveries": 0}) for each in others]
         await operator.audit_each("delivery.send-now", events)
 
 
