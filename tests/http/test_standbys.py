@@ -243,6 +243,16 @@ async def test_a_process_chooses_neither_a_standby_nor_a_superseded_primary(pair
         assert subprocess.check_output([sys.executable, "-c", STARTS, conninfo], text=True).strip() == hosts[1]
 
 
+@pytest.mark.anyio
+async def test_a_promoted_server_supersedes_the_old_primary_even_if_it_is_read_only(pair: Pair):
+    hosts = [str(conninfo_to_dict(each.access.owner)["host"]) for each in pair]
+    conninfo = make_conninfo(pair[0].access.owner, host=",".join(hosts), target_session_attrs="read-write")
+    await asyncio.to_thread(execute, pair[1], "SELECT pg_promote()")
+    await asyncio.to_thread(execute, pair[1], "ALTER ROLE CURRENT_USER SET default_transaction_read_only = on")
+    with pytest.raises(psycopg.OperationalError, match=r"superseded by a promotion.*read_only is on\. Turn"):
+        await connect(conninfo, prepare=False)
+
+
 async def port_of(connection: transaction.Connection) -> str:
     return str(connection.info.port)
 

@@ -88,6 +88,7 @@ CONNECT_ADVICE: Final = {
     "bouncer config error": "See PgBouncer's log, and check its `auth_query` and `auth_user`",
     "permission denied for database": "Grant CONNECT on the database to the owner and to each role in the roles file",
     "is a standby": "Check that `database_url` includes the primary",
+    "default_transaction_read_only is on": "Turn that setting off, and check the server's free disk space",
     "certificate verify failed": (
         "Check this machine's clock, that the server's certificate has not expired, and that `sslrootcert` has its CA"
     ),
@@ -477,7 +478,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         Those sessions would commit writes that the new primary lacks, or wait for a frozen server until their deadline.
         Raises psycopg.OperationalError if this server is silent, has the wrong role or is itself an earlier primary.
         """
-        host, port = self.info.host, self.info.port
+        host = self.info.host
         try:
             set_up = await within_deadline(self, self._apply_settings(), SET_UP_TIMEOUT_S)
         except Unavailable:
@@ -485,11 +486,14 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                 f"{host} accepted the login, but ran no statement within {SET_UP_TIMEOUT_S:g} s: "
                 "check its load, and whether a pooler has free server connections"
             ) from None
+        self._server_started, self._login = set_up.server_started, set_up.login
+        if set_up.timeline is not None:  # A promotion counts even if the new primary is read-only.
+            self._record_timeline(Cluster(frozenset(_hosts(conninfo)), set_up.system), int(set_up.timeline, 16))
         require_target(conninfo, self.info, set_up)
-        _, system, timeline, _, self._server_started, self._login = set_up
-        if timeline is None:
-            return
-        self._cluster, self._timeline = Cluster(frozenset(_hosts(conninfo)), system), int(timeline, 16)
+
+    def _record_timeline(self, cluster: Cluster, timeline: int) -> None:
+        host, port = self.info.host, self.info.port
+        self._cluster, self._timeline = cluster, timeline
         if self.is_superseded:
             advice = "stop it. If you went back on purpose, follow the checklist for a restore in docs/recovery.md"
             raise psycopg.OperationalError(f"the primary at {host} was superseded by a promotion: {advice}")
