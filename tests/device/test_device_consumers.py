@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, forward, listening, read_request
@@ -245,6 +246,31 @@ def test_a_gateways_rate_limit_neither_shrinks_pages_nor_starves_acknowledgement
         next(feed)
         assert plane.query("SELECT position FROM subscription_cursors WHERE tenant = %s") == [(1,)]
     assert set(re.findall(rb"limit=(\d+)", b"".join(requests))) == {b"1000"}
+
+
+def test_an_acknowledgement_waits_longer_until_a_slow_rate_limit_admits_it(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """With one permit in 10 seconds, each acknowledgement gave up after 8 seconds, and a read took the permit."""
+    monkeypatch.setattr(Backoff, "pause_s", lambda *_: 0.001)
+    monkeypatch.setattr(feed_module, "ACK_INTERVAL_S", 0)
+    monkeypatch.setattr(feed_module, "time", clock := Mock(monotonic=Mock(return_value=0.0)))
+    send(device, 1, 2, 3)
+    device.sync()
+    statuses = {b"/events": [429], b"/ack": [429] * 20}
+
+    def refuse(request: bytes) -> bytes | None:
+        clock.monotonic.return_value += 1
+        left = next((each for path, each in statuses.items() if path in request), [])
+        return answer(f"{left.pop()} X", b"<html>") if left else None
+
+    secret = credential(plane, "consumer")
+    with proxy(plane, refuse) as url, Feed(url, secret, project=PROJECT, subscription="billing") as feed:
+        for _ in range(2):  # The first wait outlasts 8 refusals, and the second wait the other 12.
+            feed.ack(next(feed))
+            clock.monotonic.return_value += 600
+        next(feed)
+        assert plane.query("SELECT position FROM subscription_cursors WHERE tenant = %s") == [(2,)]
 
 
 @pytest.mark.usefixtures("device")

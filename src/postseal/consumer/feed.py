@@ -31,7 +31,8 @@ PAGE_ITEMS: Final = 1_000
 LONG_POLL_S: Final = 30
 ACK_INTERVAL_S: Final = 1
 ACK_RETRY_S: Final = 5.0
-THROTTLED_ACK_S: Final = 8.0  # How long an acknowledgement waits for a gateway's rate limit.
+THROTTLED_ACK_S: Final = 8.0  # How long an acknowledgement waits for a gateway's rate limit at first.
+MAX_THROTTLED_ACK_S: Final = 128.0  # That wait doubles each time it is too short.
 BUSY_INTERVAL_S: Final = 0.02  # Between reads at the head, which keeps a reader within its rate limit.
 IDLE_INTERVAL_S: Final = 1.0  # Between empty reads. An overloaded service ends long polls immediately.
 CLOSE_RETRY_S: Final = 2.0
@@ -133,6 +134,7 @@ class _Reader:
         self._is_at_head: bool = False  # The type checker cannot infer this, because each page depends on it.
         self._buffer = deque[Event | Missing]()
         self._next_read_s = self._next_ack_s = 0.0
+        self._ack_wait_s = THROTTLED_ACK_S
         # A position passes these four stages in order.
         self._fetched = Cursor(0 if after == "now" else after, check)
         self._yielded_position = 0
@@ -294,11 +296,13 @@ class _Reader:
                 transport.call("POST", f"{self._subscription_path}/ack", Struct, document=ack, retries=retries)
                 break
             except Unavailable as error:
-                is_rate_limited = error.is_excess and self._transport.is_rate_limited
-                if not is_rate_limited or time.monotonic() >= started_s + THROTTLED_ACK_S:
+                if not (error.is_excess and self._transport.is_rate_limited):
+                    raise
+                if time.monotonic() >= started_s + self._ack_wait_s:
+                    self._ack_wait_s = min(2 * self._ack_wait_s, MAX_THROTTLED_ACK_S)
                     raise
             transport.closed.wait(ACK_INTERVAL_S)
-            pause_s = THROTTLED_ACK_S  # Leave at least half of the time for events.
+            pause_s = self._ack_wait_s  # Leave at least half of the time for events.
         self._saved_position, self._next_ack_s = cursor.position, time.monotonic() + pause_s
 
     def _close(self) -> None:
