@@ -595,7 +595,7 @@ def test_feed_and_subscription_commands(
         assert [line["position"] for line in run("feed", "tail", *project, "--last", 1, "--json").lines] == [4]
         unmatched = run("feed", "tail", *project, "--device", "d1")
         assert (unmatched.code, unmatched.out, unmatched.err.count("no retained event matches")) == (0, "", 1)
-        assert "no retained event matches" in run("feed", "tail", *project, "--kind", "haertbeat", "--last", 0).err
+        assert "matches after position" in run("feed", "tail", *project, "--kind", "heartbeat", "--last", 0).err
         assert "no retained event matches" not in run("feed", "tail", *project, "--kind", "heartbeat").err
         assert "ends at position 4" in run("feed", "tail", *project, "--after", 5).why
         check = run("feed", "tail", *project, "--json").lines[0]["check"]

@@ -26,6 +26,7 @@ from postseal.wire.envelope import MAX_INTEGER, decode_json
 
 PAGE_ITEMS = 500
 POLL_S = 0.25
+LONGEST_RETRY_S = 8.0
 GAPS = COLUMNS + "WHERE tenant = %s AND project = %s AND above <> '' AND NOT retired ORDER BY producer LIMIT 10"
 
 app = Typer()
@@ -105,7 +106,8 @@ async def _print_feed(
 ) -> None:
     """Print pages. With `needs_hint`, also say if the filter has matched nothing up to the feed's head."""
     head = (await read(after, check, 1)).head
-    position, is_down = after if last is None else max(after, head - last), False
+    position = start = after if last is None else max(after, head - last)
+    retry_s = 0.0
     check = check if position == after else ""
     while follow or needs_hint or position < head:
         try:
@@ -113,18 +115,21 @@ async def _print_feed(
         except (RemoteUnavailable, Unavailable) as error:
             if not follow:
                 raise
-            if not is_down:
+            if not retry_s:
                 say(f"retrying after a failure: {error}")
-            is_down = True
-            await asyncio.sleep(POLL_S)
+            retry_s = min(2 * retry_s or POLL_S, LONGEST_RETRY_S)
+            await asyncio.sleep(retry_s)
             continue
         with exiting_on_signal():  # The reader of stdout may have stopped.
             for item in page.items:
                 _print(item, as_json=as_json)
-        position, check, is_down = page.next, page.check, False
+        position, check, retry_s = page.next, page.check, 0.0
         needs_hint = needs_hint and not any(item.type == "event" for item in page.items)
         if needs_hint and position >= head:
-            say("no retained event matches so far. For the names, see `postseal device list` and `postseal kind list`")
+            scope = f"after position {start}" if start else "so far"
+            say(
+                f"no retained event matches {scope}. For the names, see `postseal device list` and `postseal kind list`"
+            )
             needs_hint = False
         await asyncio.sleep(POLL_S if follow and position == page.head else 0)
 
