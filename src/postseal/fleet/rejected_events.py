@@ -135,7 +135,7 @@ GROUP BY project ORDER BY project
     sends=True,
     errors=[Reason.SIGNING_UNAVAILABLE],
     command="rejected-event retry TENANT [PROJECT] --all",
-    show="retry commands: {sent} sent, {refused} refused. Each device runs its command at its next sync",
+    show="retry commands: {sent} sent, {refused} refused. Each device runs its command after its earlier commands",
 )
 async def retry_all_rejected_events(operator: Operator, request: AllEventsToRetry) -> RetryCommands:
     """Tell every device that has reported rejected events to queue them again. Each call sends new commands."""

@@ -78,6 +78,13 @@ def _may_be_size_limit(folder: Path) -> bool:
     return False
 
 
+def _describe_recovery(subject: str) -> str:
+    if subject.startswith("command "):  # It may also have expired, or been cancelled.
+        return f"{subject} no longer waits for a retry"
+    is_plural = subject.startswith("commands ") or subject.endswith(("results", " keys"))
+    return f"{subject} {'work' if is_plural else 'works'} again"
+
+
 class Conditions:
     """The conditions that all processes of a device share, at most one per subject.
 
@@ -184,8 +191,7 @@ class Conditions:
         if was_reported and subject == "receiving" and (keys := self.get("signing keys")):
             was_reported = keys.code != "signing_keys_replaced"  # Claims work again, but no command can run.
         if was_reported:
-            verb = "work" if subject.startswith("commands ") or subject.endswith(("results", " keys")) else "works"
-            condition_log.info("%s", recovery or f"{subject} {verb} again", extra={"subject": subject})
+            condition_log.info("%s", recovery or _describe_recovery(subject), extra={"subject": subject})
 
     def read_age_s(self, subject: str) -> float:
         """Return the seconds since the subject's condition last changed, or 0 if unknown.
