@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from commanding import credential
@@ -50,6 +51,12 @@ def projects(request: pytest.FixtureRequest) -> tuple[str, ...]:
 def plane(service: Plane, projects: tuple[str, ...]) -> Plane:
     """A separate tenant for this test."""
     return service.with_tenant(*projects)
+
+
+@pytest.fixture
+def late_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the service repeat answered commands, as it does if a result arrives just after the claim."""
+    monkeypatch.setattr("postseal.delivery.pull.find_answered", AsyncMock(return_value={}))
 
 
 @pytest.fixture(autouse=True)

@@ -38,6 +38,12 @@ from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
 from until import until, until_async
 
+UNSETTLE = """
+WITH lost AS (DELETE FROM settlements WHERE tenant = %s RETURNING *)
+INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, code)
+SELECT tenant, stream, sequence, 'pull', 'retry', now(), attempt, attempt_limit, 'lease_expired' FROM lost
+"""
+
 
 def test_documented_example(
     plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -153,6 +159,7 @@ def test_failing_command_holds_back_later_ones(plane: Plane, device: Device, com
 
 
 @pytest.mark.parametrize(("handlers", "state"), [("lambda _: {'job': 5}", "succeeded"), ("{}", "rejected")])
+@pytest.mark.usefixtures("late_results")
 def test_kill_before_the_settlement_keeps_the_result(
     plane: Plane, home: Path, opened: Opened, commands: Commands, *, handlers: str, state: str
 ):
@@ -474,6 +481,7 @@ def test_result_of_an_intent_that_is_signed_again_replaces_the_old_result(
 
 
 @pytest.mark.parametrize("has_arrived", [False, True])
+@pytest.mark.usefixtures("late_results")
 def test_repeated_command_whose_result_was_pruned_gets_one_result(
     plane: Plane, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch, has_arrived: bool
 ):
@@ -494,6 +502,7 @@ def test_repeated_command_whose_result_was_pruned_gets_one_result(
 
 
 @pytest.mark.parametrize("damaged", ['"status"', '{"data"'], ids=["member", "syntax"])
+@pytest.mark.usefixtures("late_results")
 def test_repeated_command_with_a_damaged_result_is_settled(
     plane: Plane, device: Device, commands: Commands, damaged: str
 ):
@@ -508,6 +517,7 @@ def test_repeated_command_with_a_damaged_result_is_settled(
 
 
 @pytest.mark.parametrize("damaged", ["text", 7])
+@pytest.mark.usefixtures("late_results")
 def test_repeated_command_with_a_damaged_record_is_not_run_again(
     plane: Plane, device: Device, commands: Commands, damaged: object
 ):
@@ -526,6 +536,27 @@ def test_device_cannot_put_a_second_result_into_the_feed(plane: Plane, device: D
     device.send("command-result", {"command": command, "status": "rejected"})
     assert device.sync().rejected == 1
     assert "rejected" not in json.dumps(plane.retained("sensor"))
+
+
+@pytest.mark.parametrize("verdict", ["delivered", "dead"])
+def test_an_answered_command_is_not_handed_out_again(plane: Plane, device: Device, commands: Commands, verdict: str):
+    """Its settlement is lost here. New hardware, which has no record of the command, used to run it a second time."""
+
+    def handle(_command: Command) -> None:
+        if verdict == "dead":
+            raise Reject("no")
+
+    first = send(commands, 1)
+    device.receive(handle)
+    plane.query(UNSETTLE)
+    second = send(commands, 2)
+    requests: list[bytes] = []
+    with listening(between(plane.url, requests.append)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.receive(echo)
+    assert commands.result(second) == {"number": 2}
+    assert plane.operate(show_delivery, TenantDelivery(first)).state == verdict
+    assert not [each for each in requests if b'"sequence":1,' in each]  # The device had nothing to settle.
 
 
 def test_command_that_fails_verification_is_done_and_can_be_redriven(plane: Plane, device: Device, commands: Commands):

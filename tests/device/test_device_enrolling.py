@@ -545,6 +545,7 @@ def test_a_project_that_the_device_left_is_not_blocked(
 
 
 @pytest.mark.parametrize("waits_in_file", [False, True])
+@pytest.mark.usefixtures("late_results")
 def test_a_project_that_the_device_left_keeps_the_result_of_a_running_command(
     service: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, *, waits_in_file: bool
 ):

@@ -72,6 +72,7 @@ def test_no_failed_read_repeats_a_command(plane: Plane, home: Path, device: Devi
     assert (handler.call_count, values(device)) == (1, [{"run": 1}])
 
 
+@pytest.mark.usefixtures("late_results")
 def test_a_stored_result_replaces_the_lost_record_of_its_command(plane: Plane, device: Device):
     """A repair can lose the record and keep the result."""
     handler = Mock(return_value={"run": 1})

@@ -386,6 +386,7 @@ def test_a_throttled_settlement_backs_off_and_claims_wait_for_it(
     assert 2 < waits[-1] <= 22
 
 
+@pytest.mark.usefixtures("late_results")
 def test_a_blocked_settlement_stays_in_the_status_while_its_lease_runs(
     plane: Plane, home: Path, device: Device, opened: Opened
 ):

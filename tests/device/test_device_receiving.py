@@ -73,6 +73,7 @@ def test_rejected_event_is_dead_lettered_immediately(plane: Plane, device: Devic
 
 
 @pytest.mark.usefixtures("unordered", "shared_claim")
+@pytest.mark.usefixtures("late_results")
 def test_lost_settlement_does_not_run_the_handler_again(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):

@@ -31,6 +31,7 @@ def test_a_result_survives_an_unexpected_error(
     assert [entry.data["value"] for entry in device.outbox.entries("acknowledged")] == [{"run": 1}]
 
 
+@pytest.mark.usefixtures("late_results")
 def test_an_invalid_result_is_replaced_and_leaves_no_gap(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(commands, "_describe_value", Mock(return_value={"value": "not an object"}))
     plane.deliver("sensor")

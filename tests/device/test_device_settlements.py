@@ -75,6 +75,7 @@ def test_a_process_does_not_add_its_own_stored_settlements(plane: Plane, device:
     assert len(device._workers.receiver._settlements.unconfirmed["apollo"]) == 1
 
 
+@pytest.mark.usefixtures("late_results")
 def test_a_clones_settlement_does_not_end_a_later_attempt(plane: Plane, home: Path, tmp_path: Path, opened: Opened):
     fail_to_settle(plane, home)
     shutil.copytree(home, clone := tmp_path / "clone")
@@ -104,6 +105,7 @@ def test_a_full_disk_does_not_hide_why_a_settlement_failed(plane: Plane, home: P
     assert full.called
 
 
+@pytest.mark.usefixtures("late_results")
 def test_single_runs_give_up_a_blocked_settlement(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
     """Claims leave out the project of a late settlement, and no run claims before it has tried to settle."""
     fail_to_settle(plane, home)

@@ -274,6 +274,7 @@ def test_an_interrupted_claim_leaves_the_status_of_a_device_that_no_longer_recei
     assert codes(device) == []
 
 
+@pytest.mark.usefixtures("late_results")
 def test_a_duplicate_ends_the_condition_of_its_command(plane: Plane, home: Path, device: Device, opened: Opened):
     plane.deliver("sensor")
     with pytest.MonkeyPatch.context() as patched:

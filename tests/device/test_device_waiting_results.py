@@ -28,6 +28,7 @@ def full(*_arguments: object) -> None:
     raise OutboxFull("the disk is full")
 
 
+@pytest.mark.usefixtures("late_results")
 def test_result_waits_in_memory_while_no_file_can_be_written(plane: Plane, device: Device, commands: Commands):
     command, runs = send(commands, 7), list[Command]()
     with pytest.MonkeyPatch.context() as patched:

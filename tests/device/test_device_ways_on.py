@@ -92,6 +92,7 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
 
 
 @pytest.mark.usefixtures("unordered", "shared_claim")
+@pytest.mark.usefixtures("late_results")
 def test_a_settlement_that_never_gets_through_holds_back_no_others(plane: Plane, device: Device):
     def refuses(request: bytes) -> bool:
         items = json.loads(body(request))["items"] if b"/settle" in request else []

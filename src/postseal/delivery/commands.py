@@ -19,6 +19,7 @@ from postseal.delivery.deliveries import StateName
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued
 from postseal.delivery.listing import Cursor, DeliveriesQuery, PageLimit
 from postseal.delivery.pending import settle_if_expired
+from postseal.delivery.queue import Lease
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import DeviceFilter, DeviceId, IdempotencyKey, ProjectId, Request, Result, Uuid, doc
@@ -28,6 +29,7 @@ from postseal.wire.envelope import decode_json
 from postseal.wire.payload import MAX_VALUE_BYTES
 
 PATH: Final = "/v1/admin/projects/{project}/commands"
+MAX_RESULT_BYTES: Final = 2 * MAX_VALUE_BYTES
 IF_LOST: Final = (
     "Check that the sender used this project. "
     "If the request was lost in a failover or a restore, send it again with the same project and idempotency key."
@@ -153,8 +155,14 @@ ORDER BY d.destination, v.sequence
 
 async def _read(connection: Connection, tenant: str, project: str, commands: Sequence[str]) -> list[_Row]:
     parameters = {"tenant": tenant, "project": project, "commands": list(map(UUID, commands))}
-    parameters |= {"max_bytes": 2 * MAX_VALUE_BYTES}
+    parameters |= {"max_bytes": MAX_RESULT_BYTES}
     return await decode_rows(await execute_indexed(connection, READ, parameters), _Row)
+
+
+def _decode_result(event: bytes | None) -> _StoredResult | None:
+    with suppress(ValueError):  # A device can use a result's idempotency key for an event of another kind.
+        return None if event is None else decode_json(event, _ResultEvent).data
+    return None
 
 
 def _describe(row: _Row) -> Command:
@@ -175,11 +183,9 @@ def _describe(row: _Row) -> Command:
         command.code = row.blocker
     if row.is_result_expired:
         command.code = "result_expired"
-    if row.result is not None:
-        with suppress(ValueError):  # A device can use a result's idempotency key for an event of another kind.
-            result = decode_json(row.result, _ResultEvent).data
-            command.state, command.code, command.text = result.status, result.code, result.text or None
-            command.value = result.value or None
+    if result := _decode_result(row.result):
+        command.state, command.code, command.text = result.status, result.code, result.text or None
+        command.value = result.value or None
     return command
 
 
@@ -214,6 +220,33 @@ async def read_commands(
         if row.state != "pending" or row.expires_at_ms is None or row.expires_at_ms > time.time() * 1000
     }
     return list(map(found.get, commands))
+
+
+READ_RESULTS: LiteralString = """
+SELECT CASE WHEN octet_length(c.result) <= %(max_bytes)s THEN c.result END
+FROM unnest(%(tenant)s::text[], %(project)s::text[], %(device)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[],
+            %(identity)s::bytea[]) WITH ORDINALITY AS w (tenant, project, device, stream, sequence, identity, place)
+CROSS JOIN LATERAL read_command(w.tenant, w.project, w.device, w.stream, w.sequence, w.identity) AS c
+ORDER BY w.place
+"""
+
+
+async def find_answered(connection: Connection, leases: Sequence[Lease]) -> dict[UUID, bool]:
+    """Return the leased commands that have a stored result, and for each whether it has succeeded."""
+    if not leases:
+        return {}
+    parameters = {
+        "tenant": [lease.tenant for lease in leases],
+        "project": [lease.project for lease in leases],
+        "device": [lease.destination for lease in leases],
+        "stream": [lease.stream for lease in leases],
+        "sequence": [lease.sequence for lease in leases],
+        "identity": [lease.event_identity for lease in leases],
+        "max_bytes": MAX_RESULT_BYTES,
+    }
+    rows = await (await execute_indexed(connection, READ_RESULTS, parameters)).fetchall()
+    results = zip(leases, (_decode_result(event) for [event] in rows), strict=True)
+    return {lease.delivery: result.status == "succeeded" for lease, result in results if result}
 
 
 class OneCommand(Request):

@@ -19,6 +19,7 @@ from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import execute_indexed
 from postseal.delivery import pending, queue
+from postseal.delivery.commands import find_answered
 from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement, StateChange
 from postseal.delivery.reports import Reports
 from postseal.errors import Reason, Refused
@@ -183,6 +184,15 @@ class _HasLeft(Exception):
 
     def __init__(self, projects: set[str]) -> None:
         self.projects = projects
+
+
+def _settle_by_results(leases: Sequence[Lease], has_succeeded: dict[UUID, bool]) -> list[PullSettlement]:
+    verdicts = {True: PullVerdict.DELIVERED, False: PullVerdict.REJECT}
+    return [
+        PullSettlement(each.project, each.sequence, each.attempt, each.token, verdicts[has_succeeded[each.delivery]])
+        for each in leases
+        if each.delivery in has_succeeded
+    ]
 
 
 class PullQueue:
@@ -365,9 +375,9 @@ class PullQueue:
         caller: VerifiedIdentity,
         skip: set[str],
         deadline_s: float,
-        lease: Callable[[Sequence[int]], Awaitable[Claimed]],
+        lease: Callable[[Sequence[int]], Awaitable[tuple[Claimed, dict[UUID, bool]]]],
     ) -> list[Lease]:
-        """Lease due deliveries. Repeat while only expired or exhausted ones are found, since they hide live ones."""
+        """Lease due deliveries. Repeat while only finished ones are found, since they hide live ones."""
         deadline_s = max(deadline_s, self._clock() + CLEANUP_S)
         destinations = await self.find_destinations(caller)
         streams = [stream for project, stream in destinations.streams.items() if project not in skip]
@@ -376,24 +386,30 @@ class PullQueue:
         first = _random.randrange(len(streams))  # A random start keeps one project from starving the others.
         while True:
             try:
-                claimed = await lease(streams[first:] + streams[:first])
+                claimed, answered = await lease(streams[first:] + streams[:first])
             except _HasLeft as error:
                 if error.projects.issubset(skip):  # The cached stream ids are from before a restore.
                     return []
                 skip |= error.projects  # The later polls of this claim skip them too.
                 return await self._claim(caller, skip, deadline_s, lease)
             self._reports.add_ended(caller.tenant, claimed)
-            if claimed.leases or not claimed.ended or self._waiters.has_ended or self._clock() >= deadline_s:
+            if answered:  # A replaced or restored device would run these commands again.
+                await self.settle(caller, _settle_by_results(claimed.leases, answered))
+            leases = [lease for lease in claimed.leases if lease.delivery not in answered]
+            if leases or not (claimed.ended or answered) or self._waiters.has_ended or self._clock() >= deadline_s:
                 # The stream ids are cached, and a restore can give them to another device.
-                return [lease for lease in claimed.leases if lease.destination == caller.device]
+                return [lease for lease in leases if lease.destination == caller.device]
             expire = partial(pending.expire_heads, tenant=caller.tenant, streams=streams)
             if count := await self._database.transact(expire, tenant=caller.tenant):
                 self._reports.add("expired", caller.tenant, count=count)
 
     async def _claim_once(
         self, number: ClaimNumber, streams: Sequence[int], limit: int, max_bytes: int, token: UUID | None
-    ) -> Claimed:
-        """Split `limit` between first attempts and retries, then give the unused part to either."""
+    ) -> tuple[Claimed, dict[UUID, bool]]:
+        """Split `limit` between first attempts and retries, then give the unused part to either.
+
+        Also returns the result of `find_answered` for the retries.
+        """
         tenant = number.tenant
         fresh = (limit + 1) // 2 if limit > 1 else _random.randint(0, 1)
         parts = [(fresh, limit - fresh)]
@@ -401,7 +417,7 @@ class PullQueue:
             parts = [(0, limit - fresh), (fresh, 0)]
         claim = partial(queue.claim, mode="pull", lease_s=self._lease_s, max_bytes=max_bytes, token=token)
 
-        async def lease(connection: Connection) -> Claimed:
+        async def lease(connection: Connection) -> tuple[Claimed, dict[UUID, bool]]:
             limits = [ClaimLimit(stream, *part) for stream in streams for part in parts]
             claimed = await claim(connection, tenant, limits, total=limit)
             # Settling a delivery locks its health row. A second claim could then lock another health row out of order.
@@ -419,7 +435,7 @@ class PullQueue:
                 left = {project async for [project] in await connection.execute(LEFT_PROJECTS, asdict(number))}
                 if left := left & {each.project for each in claimed.leases if each.destination == number.device}:
                     raise _HasLeft(left)
-            return claimed
+            return claimed, await find_answered(connection, [each for each in claimed.leases if each.attempt > 1])
 
         return await self._database.transact(lease, tenant=tenant)
 

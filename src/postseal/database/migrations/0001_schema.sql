@@ -873,7 +873,7 @@ BEGIN
     END IF;
 END $$;
 REVOKE ALL ON FUNCTION read_command FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION read_command(text, text, text, bigint, bigint, bytea) TO {prefix}_admin;
+GRANT EXECUTE ON FUNCTION read_command(text, text, text, bigint, bigint, bytea) TO {prefix}_admin, {prefix}_delivery;
 
 -- Deliveries that are pending or in flight.
 CREATE TABLE queue (

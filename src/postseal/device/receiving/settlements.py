@@ -28,7 +28,7 @@ SETTLE_PATH: Final = "/v1/deliveries/settle"
 MAX_SETTLEMENTS: Final = 100
 CLAIM_DELAY_S: Final = 15.0  # A claim that a gateway throttles may reach the service this late.
 GIVEN_UP_ADVICE: Final = (
-    "The service repeats the command after its lease, up to an hour later."
+    "The service repeats or settles the command after its lease, up to an hour later."
     " An operator can end that wait with `postseal delivery send-now`."
 )
 
