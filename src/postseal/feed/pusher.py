@@ -405,6 +405,7 @@ WITH due AS MATERIALIZED (
 )
 UPDATE webhooks w
 SET token = d.token, claimed_at = now(), leased_until = now() + make_interval(secs => %(lease_s)s), retry_at = NULL,
+    failed_position = CASE WHEN is_retry THEN w.failed_position END,
     is_throttled = false, batch = CASE WHEN is_retry THEN w.batch ELSE gen_random_uuid() END,
     batch_end = CASE WHEN is_retry THEN w.batch_end ELSE d.head END
 FROM due d WHERE w.tenant = %(tenant)s AND w.stream = %(stream)s
@@ -437,7 +438,7 @@ ADVANCE: LiteralString = """
 WITH released AS (
     UPDATE webhooks
     SET leased_until = NULL, batch = NULL, failures = 0, failing_since = NULL, last_code = NULL, last_status = NULL,
-        last_success_at = CASE WHEN %(items)s > 0 THEN now() ELSE last_success_at END,
+        failed_position = NULL, last_success_at = CASE WHEN %(items)s > 0 THEN now() ELSE last_success_at END,
         batch_items = CASE WHEN too_large_at BETWEEN now() - interval '10 minutes' AND now() THEN batch_items
                            ELSE least(max_items, greatest(batch_items, %(next_items)s)) END,
         slowness = %(slowness)s
@@ -460,7 +461,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = %(code)s, last_status = %(status)s,
-    slowness = %(slowness)s, is_throttled = %(is_throttled)s,
+    slowness = %(slowness)s, is_throttled = %(is_throttled)s, failed_position = %(failed_position)s,
     failing_since = CASE WHEN %(is_briefly_throttled)s
                               AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                               OR NOT %(is_counted)s AND last_code IS NULL
@@ -482,6 +483,12 @@ SET batch_items = CASE WHEN %(items)s > 1 THEN least(batch_items, %(items)s / 2)
                         THEN now() END
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
+
+
+def _may_blame_item(result: AttemptResult) -> bool:
+    """Whether the batch's content may have caused a failure. A 403 counts, because a firewall may inspect the body."""
+    is_rate_limit = result.throttled or (result.status in LIMIT_STATUSES and result.status != HTTPStatus.FORBIDDEN)
+    return not (is_rate_limit or result.ours or result.code in (*NOT_SENT, Code.SENDER_FAILED))
 
 
 async def settle(
@@ -517,6 +524,7 @@ async def settle(
     values["delay_s"] = max(requested_s, BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter
     values["is_throttled"] = result.throttled or result.status in LIMIT_STATUSES
     values["is_briefly_throttled"] = result.throttled and failures < OUTAGE_FAILURES
+    values["failed_position"] = reached if items == 1 and _may_blame_item(result) else None
     row = await (await connection.execute(BACK_OFF, values)).fetchone()
     if row is None:
         return None

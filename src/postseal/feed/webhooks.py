@@ -127,7 +127,8 @@ class Webhook(Result):
     """A webhook with its lag and health. The receiver has accepted everything up to `position`.
 
     `batchItems` is below `maxItems` after a 413 or repeated failures. `failures` counts the attempts since the last
-    success, new URL or `send-now`, except after database faults.
+    success, new URL or `send-now`, except after database faults. `failedPosition` is set if the last failed batch had
+    a single item, and neither a rate limit nor the connection explains the failure. A seek to it skips only that item.
     """
 
     project: str
@@ -144,6 +145,7 @@ class Webhook(Result):
     failing_since_ms: int | None
     last_code: str | None
     last_status: int | None
+    failed_position: int | None
     retry_at_ms: int | None
     last_success_at_ms: int | None
 
@@ -156,11 +158,20 @@ class WebhookList(Result):
 
 
 # A webhook without lag shows no failure. After a seek to the head, no request would be sent that could clear it.
+# A seek replaces the cursor's token. Other items may then come before `failed_position`, so the list hides it.
 LIST: LiteralString = """
 SELECT project, subscription, url, format, envelopes, max_items, batch_items, positions[1] AS position, lag,
        behind_since, last_success_at, CASE WHEN lag > 0 THEN failures ELSE 0 END AS failures, failure.*
 FROM webhooks JOIN ({subscriptions}) AS described USING (project, subscription)
-LEFT JOIN LATERAL (SELECT failing_since, last_code, last_status, retry_at WHERE lag > 0) AS failure ON true
+LEFT JOIN LATERAL (
+    SELECT failing_since, last_code, last_status, retry_at,
+           CASE WHEN token = (
+               SELECT reader FROM subscription_cursors c
+               WHERE (c.tenant, c.project, c.subscription) = (webhooks.tenant, webhooks.project, webhooks.subscription)
+               LIMIT 1
+           ) THEN failed_position END AS failed_position
+    WHERE lag > 0
+) AS failure ON true
 WHERE tenant = %(tenant)s
 ORDER BY project, subscription LIMIT %(limit)s
 """.replace("{subscriptions}", subscriptions.MATCHING)
@@ -172,7 +183,10 @@ ORDER BY project, subscription LIMIT %(limit)s
     "/v1/admin/webhooks",
     checks_projects=True,
     command="webhook list TENANT [PROJECT]",
-    columns=("project", "subscription", "position", "lag", "failingSinceMs", "lastCode", "lastStatus", "retryAtMs"),
+    columns=(
+        *("project", "subscription", "position", "lag"),
+        *("failingSinceMs", "lastCode", "lastStatus", "failedPosition", "retryAtMs"),
+    ),
 )
 async def list_webhooks(operator: Operator, request: SubscriptionQuery) -> WebhookList:
     """List webhooks with their lag and health."""

@@ -195,6 +195,20 @@ async def test_cloudevents_of_one_device(project: Project):
     assert (event["specversion"], event["position"], "envelope" in event) == ("1.0", "4", True)
 
 
+@pytest.mark.parametrize(("max_items", "status", "position"), [(1, 500, 1), (1, 429, None), (3, 500, None)])
+async def test_the_list_names_a_failed_position_only_if_that_item_may_be_the_cause(
+    project: Project, max_items: int, status: int, position: int | None
+):
+    """Operators had to guess it from the cursor, and skipped a healthy event after a 429 or a late failure."""
+    async with receiving(response(status)) as receiver:
+        await project.create(receiver, max_items=max_items)
+        await project.pusher.once()
+    assert (await project.status()).failed_position == position
+    with as_owner(project.access) as owner:
+        owner.execute("UPDATE subscription_cursors SET reader = gen_random_uuid()")  # As a seek does.
+    assert (await project.status()).failed_position is None
+
+
 async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project):
     async with receiving(*[response(500), response(410), response(404)] * 8, NO_CONTENT) as receiver:
         await project.create(receiver)

@@ -457,6 +457,8 @@ CREATE TABLE webhooks (
     failing_since   timestamptz,
     last_code       text,
     last_status     integer,
+    -- The position of the item on which the receiver last failed, if that item was the whole batch.
+    failed_position bigint,
     last_success_at timestamptz,
     -- How many more quick requests the webhook needs until it no longer counts as slow. Slow webhooks share half of a
     -- pusher's concurrency.
@@ -469,7 +471,8 @@ GRANT SELECT, INSERT, UPDATE (url, max_items, batch_items, too_large_at, retry_a
     ON webhooks TO {prefix}_admin;
 GRANT SELECT (tenant, project, subscription, failing_since) ON webhooks TO {prefix}_ingest;
 GRANT SELECT, UPDATE (batch_items, token, claimed_at, leased_until, batch, batch_end, retry_at, failures, failing_since,
-    last_code, last_status, last_success_at, slowness, too_large_at, is_throttled) ON webhooks TO {prefix}_delivery;
+    last_code, last_status, last_success_at, slowness, too_large_at, is_throttled, failed_position)
+    ON webhooks TO {prefix}_delivery;
 -- The pusher reads the feed and moves the cursor.
 GRANT SELECT (tenant, stream, producer) ON streams TO {prefix}_delivery;
 GRANT SELECT ON identities TO {prefix}_delivery;
