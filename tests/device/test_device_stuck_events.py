@@ -367,17 +367,20 @@ def test_an_unwritable_outbox_leaves_no_gap_after_a_probe(plane: Plane, device: 
     assert error.problem == "the service received 9 events, but they stay pending here: the disk is full"
 
 
+@pytest.mark.usefixtures("small_window")
+@pytest.mark.parametrize("last", [2, 2 * WINDOW], ids=["short backlog", "full window"])
 def test_an_unwritable_outbox_resends_an_event_whose_kind_was_added(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, last: int
 ):
-    device.send_all([Event("acme.later", {"text": "x"}), Event("heartbeat", beat(2))])
+    device.send("acme.later", {"text": "x"})
+    send(device, *range(2, last + 1))
     syncer = device._workers.syncer
     upload = partial(syncer._send_unrecorded, OutboxFull("the disk is full"), 0, threading.Event())
     monkeypatch.setattr(sender.Backoff, "pause_s", lambda *_: 0.0)
     assert "Readers get no later events" in upload().problem
     plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.later", "text": "x"}])))
     assert "Readers" not in upload().problem
-    assert plane.cursor("sensor") == (2, 2)
+    assert plane.cursor("sensor") == (last, last)
     assert device.status().conditions == []
 
 

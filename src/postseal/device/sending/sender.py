@@ -246,7 +246,6 @@ class Sender:
         self.gap_cause = ""  # Why the service has a gap, which an unwritable outbox cannot fill.
         self._has_final_refusal = False  # Whether resending cannot close that gap.
         self._gap_backoff, self._gap_retry_s = Backoff(), 0.0
-        self._gap_backoff.longest_s = MAX_EVENT_PAUSE_S
         self.unrecorded_error: Unreachable | None = None  # Why the upload from an unwritable outbox failed.
 
     @property
@@ -353,7 +352,8 @@ class Sender:
                 if step in (_Step.PROGRESS, _Step.STUCK):
                     job.progress_s = time.monotonic()
                 if step is _Step.PROGRESS:
-                    self.pause, self._unrecorded, self.gap_cause, self._has_final_refusal = None, 0, "", False
+                    self.pause = None
+                    self.forget_unrecorded()
                     if time.monotonic() >= deadline_s and not self._outbox.has_pending(self.project, newest):
                         return  # Waiting for later events might never end.
                 elif batcher.failure and job.idle_s > max(retry_for_s, TIMEOUTS_S) and not batcher.had_more_time:
@@ -368,6 +368,11 @@ class Sender:
         if batcher.suspects:
             raise next(iter(batcher.suspects.values())).error
 
+    def forget_unrecorded(self) -> None:
+        """Forget the upload from an unwritable outbox. A later one starts again with the oldest pending event."""
+        self._unrecorded, self.gap_cause, self._has_final_refusal = 0, "", False
+        self._gap_backoff, self._gap_retry_s = Backoff(), 0.0
+
     def send_unrecorded(self, job: Job, retry_for_s: float) -> None:
         """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
         backoff = Backoff()
@@ -376,6 +381,7 @@ class Sender:
             self.batcher.suspects, self.batcher.failure, self.unrecorded_error = {}, None, None
             self.batcher.reach = 0  # With newest first, `_unrecorded` would skip the older events.
             try:
+                self._resend_skipped(job)  # An open gap may have filled the service's window.
                 self._attempt_unrecorded(job)
                 return self._resend_skipped(job)
             except DeviceError as error:
@@ -470,6 +476,7 @@ class Sender:
         can_close = self.gap_cause and self._unrecorded and not self._has_final_refusal
         if not can_close or job.stop.is_set() or time.monotonic() < self._gap_retry_s:
             return
+        self._gap_backoff.longest_s = MAX_EVENT_PAUSE_S
         self._gap_retry_s = time.monotonic() + self._gap_backoff.pause_s(None)
         with suppress(RequestLost):  # `gap_cause` already reports the gap.
             remote = fetch_stream(job.http, self._store, self.project)

@@ -189,7 +189,7 @@ class Syncer:
                     self._run_jobs(send, report, stop, on_round)
                     self._record(report)
                     for sender in self._senders.values():
-                        sender.gap_cause = ""
+                        sender.forget_unrecorded()
                     for subject in ("closing gaps", "uploading"):
                         self._home.conditions.clear(subject)
                     if error := self._find_error():
