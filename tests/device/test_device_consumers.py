@@ -271,6 +271,7 @@ def test_an_acknowledgement_waits_longer_until_a_slow_rate_limit_admits_it(
             clock.monotonic.return_value += 600
         next(feed)
         assert plane.query("SELECT position FROM subscription_cursors WHERE tenant = %s") == [(2,)]
+        assert feed._ack_wait_s == 2 * 13  # It follows the last wait, so it also shrinks again.
 
 
 @pytest.mark.usefixtures("device")

@@ -290,7 +290,7 @@ class _Reader:
         """Wait for a gateway's rate limit even without `retries`. Otherwise the reads would take every permit."""
         cursor, started_s = self._handled, time.monotonic()
         ack = {"position": cursor.position, "check": cursor.check, "partition": self._partition, "reader": self._reader}
-        pause_s = ACK_INTERVAL_S
+        was_throttled = False
         while True:
             try:
                 transport.call("POST", f"{self._subscription_path}/ack", Struct, document=ack, retries=retries)
@@ -302,7 +302,9 @@ class _Reader:
                     self._ack_wait_s = min(2 * self._ack_wait_s, MAX_THROTTLED_ACK_S)
                     raise
             transport.closed.wait(ACK_INTERVAL_S)
-            pause_s = self._ack_wait_s  # Leave at least half of the time for events.
+            was_throttled = True
+        self._ack_wait_s = min(max(THROTTLED_ACK_S, 2 * (time.monotonic() - started_s)), MAX_THROTTLED_ACK_S)
+        pause_s = self._ack_wait_s if was_throttled else ACK_INTERVAL_S  # Leave most of the time for events.
         self._saved_position, self._next_ack_s = cursor.position, time.monotonic() + pause_s
 
     def _close(self) -> None:
