@@ -7,6 +7,7 @@ same as for a push worker, so a delivery that the device does not settle is retr
 import random
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from enum import StrEnum
 from functools import partial
 from typing import Any, LiteralString
@@ -22,7 +23,7 @@ from postseal.delivery import pending, queue
 from postseal.delivery.commands import find_answered
 from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement, StateChange
 from postseal.delivery.reports import Reports
-from postseal.errors import Reason, Refused
+from postseal.errors import Reason, Refused, Unavailable
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.registry.counters import Outcomes
@@ -394,7 +395,8 @@ class PullQueue:
                 return await self._claim(caller, skip, deadline_s, lease)
             self._reports.add_ended(caller.tenant, claimed)
             if answered:  # A replaced or restored device would run these commands again.
-                await self.settle(caller, _settle_by_results(claimed.leases, answered))
+                with suppress(Unavailable):  # Their leases then expire, and the other commands need not wait for that.
+                    await self.settle(caller, _settle_by_results(claimed.leases, answered))
             leases = [lease for lease in claimed.leases if lease.delivery not in answered]
             if leases or not (claimed.ended or answered) or self._waiters.has_ended or self._clock() >= deadline_s:
                 # The stream ids are cached, and a restore can give them to another device.
