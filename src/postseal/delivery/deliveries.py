@@ -528,7 +528,7 @@ async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
         raise AdminError(Reason.CONFLICT, f"destination {found.destination!r} is disabled: enable it first")
     if found.behind_sequence:
         problem = f"the delivery waits for sequence {found.behind_sequence} of its ordered destination"
-        fix = f"retry both with `postseal delivery send-now` and `--all --destination {found.destination}`"
+        fix = f"retry that delivery, or replace the id with `--all --destination {found.destination}`"
         raise AdminError(Reason.CONFLICT, f"{problem}: {fix}")
     span = pending.Span(found.stream, through=found.sequence, after=found.sequence - 1)
     if not (await pending.send_now(operator.connection, operator.tenant, [span])).changed:
