@@ -41,7 +41,7 @@ from until import until, until_async
 UNSETTLE = """
 WITH lost AS (DELETE FROM settlements WHERE tenant = %s RETURNING *)
 INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, code)
-SELECT tenant, stream, sequence, 'pull', 'retry', now(), attempt, attempt_limit, 'lease_expired' FROM lost
+SELECT tenant, stream, sequence, 'pull', 'retry', now(), %s, attempt_limit, 'lease_expired' FROM lost
 """
 
 
@@ -538,8 +538,12 @@ def test_device_cannot_put_a_second_result_into_the_feed(plane: Plane, device: D
     assert "rejected" not in json.dumps(plane.retained("sensor"))
 
 
-@pytest.mark.parametrize("verdict", ["delivered", "dead"])
-def test_an_answered_command_is_not_handed_out_again(plane: Plane, device: Device, commands: Commands, verdict: str):
+@pytest.mark.parametrize(
+    ("verdict", "attempts"), [("delivered", 1), ("dead", 1), ("delivered", 0)], ids=["succeeded", "rejected", "restore"]
+)
+def test_an_answered_command_is_not_handed_out_again(
+    plane: Plane, device: Device, commands: Commands, verdict: str, attempts: int
+):
     """Its settlement is lost here. New hardware, which has no record of the command, used to run it a second time."""
 
     def handle(_command: Command) -> None:
@@ -548,7 +552,7 @@ def test_an_answered_command_is_not_handed_out_again(plane: Plane, device: Devic
 
     first = send(commands, 1)
     device.receive(handle)
-    plane.query(UNSETTLE)
+    plane.query(UNSETTLE, attempts)
     second = send(commands, 2)
     requests: list[bytes] = []
     with listening(between(plane.url, requests.append)) as port:

@@ -410,7 +410,7 @@ class PullQueue:
     ) -> tuple[Claimed, dict[UUID, bool]]:
         """Split `limit` between first attempts and retries, then give the unused part to either.
 
-        Also returns the result of `find_answered` for the retries.
+        Also returns the result of `find_answered`. After a restore, even a first attempt can have a result.
         """
         tenant = number.tenant
         fresh = (limit + 1) // 2 if limit > 1 else _random.randint(0, 1)
@@ -437,7 +437,7 @@ class PullQueue:
                 left = {project async for [project] in await connection.execute(LEFT_PROJECTS, asdict(number))}
                 if left := left & {each.project for each in claimed.leases if each.destination == number.device}:
                     raise _HasLeft(left)
-            return claimed, await find_answered(connection, [each for each in claimed.leases if each.attempt > 1])
+            return claimed, await find_answered(connection, claimed.leases)
 
         return await self._database.transact(lease, tenant=tenant)
 
