@@ -404,6 +404,18 @@ def test_a_blocked_settlement_stays_in_the_status_while_its_lease_runs(
     assert (opened(home).receive(print).duplicates, device.status().conditions) == (1, [])
 
 
+def test_an_old_failure_leaves_the_status_although_no_claim_is_empty(plane: Plane, home: Path, device: Device):
+    device._home.conditions.report("settling in gemini", "unreachable", "a command cannot be settled")
+    os.utime(home / "condition.settling in gemini", (time.time() - 2 * Settings().lease_s,) * 2)
+    receiver = device._workers.receiver
+    plane.deliver("sensor")
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(receive, "MAX_CLAIMS", 1)
+        receiver._claims.size = 10
+        assert receiver.receive(print, wait_s=0, stop=threading.Event()).handled == 1
+    assert device._home.conditions.current() == []
+
+
 def test_a_blocked_command_leaves_the_status_a_lease_after_its_end(
     plane: Plane, home: Path, device: Device, opened: Opened
 ):

@@ -272,7 +272,7 @@ class Failures:
             self._conditions.clear(f"commands of {delivery.project}")
 
     def expire(self, unchecked: Container[str], unsettled_s: float, settling: Container[str]) -> None:
-        """After an empty claim, clear the conditions about overdue commands outside the `unchecked` projects.
+        """After a claim, clear the conditions about overdue commands outside the `unchecked` projects.
 
         The service repeats an unsettled command within `unsettled_s` seconds, unless it delays the attempt.
         The projects in `settling` still repeat their settlements.
