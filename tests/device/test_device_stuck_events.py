@@ -384,6 +384,32 @@ def test_an_unwritable_outbox_resends_an_event_whose_kind_was_added(
     assert device.status().conditions == []
 
 
+def test_an_unwritable_outbox_closes_a_gap_before_a_permanent_one(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.strict", "text": 1}])))
+    device.send_all([Event("acme.later", {"text": "x"}), Event("acme.strict", {"text": "x"})])
+    send(device, 3)
+    upload = partial(device._workers.syncer._send_unrecorded, OutboxFull("the disk is full"), 0, threading.Event())
+    monkeypatch.setattr(sender.Backoff, "pause_s", lambda *_: 0.0)
+    assert "refused sequence 1 (kind_unknown)" in upload().problem
+    plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.later", "text": "x"}])))
+    assert "refused sequence 2 (payload_invalid)" in upload().problem
+    assert plane.cursor("sensor") == (1, 3)
+
+
+@pytest.mark.usefixtures("small_window")
+def test_an_unwritable_outbox_repeats_no_whole_batch_beyond_the_window(plane: Plane, device: Device):
+    device.send("acme.later", {"text": "x"})
+    send(device, *range(2, 3 * WINDOW))
+    lines: list[int] = []
+    with through(device, plane, lambda body: lines.append(body.count(b"payloadType"))):
+        for _ in range(3):
+            lines.clear()
+            device._workers.syncer._send_unrecorded(OutboxFull("the disk is full"), 0, threading.Event())
+    assert set(lines) == {1}
+
+
 def test_a_full_disk_does_not_repeat_a_whole_batch_in_each_sync(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

@@ -66,8 +66,6 @@ REJECTED_LOG_INTERVAL_S: Final = 60.0  # The shortest time between two log lines
 MAX_STALLED_PASSES: Final = 3  # A project pauses after more immediate retries in a row that settle nothing.
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
-# These refusals concern only one event's data, so the service may accept the next event.
-CONTENT_REASONS: Final = {Reason.KIND_UNKNOWN, Reason.PAYLOAD_INVALID, Reason.BODY_TOO_LARGE}
 EVENTS_CLOSED: Final = (
     "this device cannot resend %d events at or below the replay floor. The service may have lost them."
     " Look for them in the feed"
@@ -244,7 +242,7 @@ class Sender:
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
         self._unlogged_rejections, self._rejections_logged_s = 0, -math.inf
         self.gap_cause = ""  # Why the service has a gap, which an unwritable outbox cannot fill.
-        self._has_final_refusal = False  # Whether resending cannot close that gap.
+        self._final_refusal = ""  # The first refusal that resending cannot change. It may leave no gap to find.
         self._gap_backoff, self._gap_retry_s = Backoff(), 0.0
         self.unrecorded_error: Unreachable | None = None  # Why the upload from an unwritable outbox failed.
 
@@ -370,7 +368,7 @@ class Sender:
 
     def forget_unrecorded(self) -> None:
         """Forget the upload from an unwritable outbox. A later one starts again with the oldest pending event."""
-        self._unrecorded, self.gap_cause, self._has_final_refusal = 0, "", False
+        self._unrecorded, self.gap_cause, self._final_refusal = 0, "", ""
         self._gap_backoff, self._gap_retry_s = Backoff(), 0.0
 
     def send_unrecorded(self, job: Job, retry_for_s: float) -> None:
@@ -445,13 +443,14 @@ class Sender:
                 cause = pause.error.problem if pause else f"sequence {skipped.sequence} is not acknowledged"
                 self._unrecorded, self.gap_cause = skipped.sequence, self.gap_cause or cause
                 continue
-            verdicts = [each for each in result[0] if each.reason not in CONTENT_REASONS]
-            if any(each.retryable for each in verdicts):
+            if any(not (each.outcome or _leaves_gap(each)) for each in result[0]):
+                batcher.size.max_bytes = SMALLEST_BATCH_BYTES  # Each later attempt may get the same refusal.
                 raise _deferred()
-            acknowledged = sum(bool(each.outcome) for each in verdicts)
-            if not acknowledged and (verdicts or is_probe):
-                if is_probe:  # The refusal has set `gap_cause`, so no further probe follows.
-                    continue
+            acknowledged = sum(bool(each.outcome) for each in result[0])
+            if not acknowledged and is_probe:  # The refusal has set `gap_cause`, so no further probe follows.
+                continue
+            if not acknowledged and any(each.reason == Reason.SEQUENCE_CONFLICT for each in result[0]):
+                batcher.size.max_bytes = SMALLEST_BATCH_BYTES
                 return None
             job.report.acknowledged += acknowledged
             self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
@@ -473,8 +472,7 @@ class Sender:
 
     def _resend_skipped(self, job: Job) -> None:
         """Resend the events in the service's gaps one by one, with backoff. Their fault may have ended."""
-        can_close = self.gap_cause and self._unrecorded and not self._has_final_refusal
-        if not can_close or job.stop.is_set() or time.monotonic() < self._gap_retry_s:
+        if not (self.gap_cause and self._unrecorded) or job.stop.is_set() or time.monotonic() < self._gap_retry_s:
             return
         self._gap_backoff.longest_s = MAX_EVENT_PAUSE_S
         self._gap_retry_s = time.monotonic() + self._gap_backoff.pause_s(None)
@@ -486,10 +484,12 @@ class Sender:
                     return
                 [verdict], _ = self._post(job, events)
                 if not verdict.outcome:
+                    if _leaves_gap(verdict):
+                        self.gap_cause = _describe_refusal(events[0], verdict)
                     return
                 job.report.acknowledged += 1
                 held = max(held + 1, verdict.contiguous_through)
-            self.gap_cause = ""
+            self.gap_cause = self._final_refusal
 
     def _check_refusals(self, events: Sequence[PendingEvent], verdicts: list[Verdict]) -> str | None:
         """Record the first refusal that leaves a gap. Return the reason if the service refuses the whole stream."""
@@ -498,10 +498,10 @@ class Sender:
             has_old_key = verdict.reason in KEY_PROBLEMS and event.keyid != read_identity(self._store).keyid
             if verdict.reason in BLOCKED and verdict.reason != Reason.SEQUENCE_CONFLICT and not has_old_key:
                 return verdict.reason
-            is_final = not (verdict.outcome or verdict.retryable or verdict.reason == Reason.KIND_UNKNOWN)
-            self._has_final_refusal |= is_final
-            if (is_final or verdict.reason == Reason.KIND_UNKNOWN) and not self.gap_cause:
-                self.gap_cause = f"the service refused sequence {event.sequence} ({verdict.reason})"
+            if _leaves_gap(verdict):
+                self.gap_cause = self.gap_cause or _describe_refusal(event, verdict)
+                if verdict.reason != Reason.KIND_UNKNOWN:
+                    self._final_refusal = self._final_refusal or _describe_refusal(event, verdict)
         return None
 
     def _reconcile(self, job: Job, stream: Stream) -> bool:
@@ -742,6 +742,15 @@ def fetch_stream(http: HttpClient, store: Store, project: str) -> RemoteStream |
 def read_stream(response: Response, project: str, device: str) -> RemoteStream:
     """Decode the response to a request for this stream. Raises Unreachable."""
     return response.read(RemoteStream, lambda stream: (stream.project, stream.producer) == (project, device))
+
+
+def _leaves_gap(verdict: Verdict) -> bool:
+    """Whether a writable outbox would replace the event with a filler."""
+    return not verdict.outcome and (verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable)
+
+
+def _describe_refusal(event: PendingEvent, verdict: Verdict) -> str:
+    return f"the service refused sequence {event.sequence} ({verdict.reason})"
 
 
 def _deferred() -> Unreachable:
