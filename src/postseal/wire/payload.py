@@ -478,6 +478,8 @@ def _describe_error(error: Exception) -> str:
         return f"{location} has no {absent[1]}"
     if text.startswith("Invalid enum value "):
         return f"{location} is not one of the allowed values"
+    if text.startswith("Invalid UUID"):
+        return f"{location} is invalid: expected a UUID"
     # These messages give the rule and the type of the value, never the value.
     rule = plain_rule(text)
     suffix = f": {rule}" if rule.startswith("expected ") else ""
