@@ -18,7 +18,7 @@ def test_documented_commands_succeed(on_database: Cli, access: Access, tmp_path:
     new_tenant(access)
     with as_owner(access) as owner:
         owner.execute("INSERT INTO feeds VALUES ('acme', 'apollo', 2)")
-    page = (Path(__file__).parents[2] / "docs/webhooks.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/webhooks.md").read_text().replace("$FAILED_POSITION", "2")
     output = "".join(on_database(*line.split()).text for line in re.findall("^postseal (.*)", page, re.MULTILINE))
     assert output.count("whsec_") == 2
     assert "remove it with `postseal subscription delete`" in output
