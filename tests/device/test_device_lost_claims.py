@@ -404,16 +404,19 @@ def test_a_blocked_settlement_stays_in_the_status_while_its_lease_runs(
     assert (opened(home).receive(print).duplicates, device.status().conditions) == (1, [])
 
 
-def test_an_old_failure_leaves_the_status_although_no_claim_is_empty(plane: Plane, home: Path, device: Device):
+@pytest.mark.parametrize(("limit", "left"), [(10, 0), (1, 1)], ids=["room", "full"])
+def test_an_old_failure_leaves_the_status_after_any_claim_with_room(
+    plane: Plane, home: Path, device: Device, limit: int, left: int
+):
     device._home.conditions.report("settling in gemini", "unreachable", "a command cannot be settled")
     os.utime(home / "condition.settling in gemini", (time.time() - 2 * Settings().lease_s,) * 2)
     receiver = device._workers.receiver
     plane.deliver("sensor")
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(receive, "MAX_CLAIMS", 1)
-        receiver._claims.size = 10
+        receiver._claims.size = limit
         assert receiver.receive(print, wait_s=0, stop=threading.Event()).handled == 1
-    assert device._home.conditions.current() == []
+    assert len(device._home.conditions.current()) == left
 
 
 def test_a_blocked_command_leaves_the_status_a_lease_after_its_end(

@@ -232,6 +232,11 @@ class Claims:
             self.short_polls_until_s = uptime_s() + (SHORT_POLLS_S if has_recurred else FIRST_SHORT_POLLS_S)
         return claim
 
+    def had_room(self, claim: Claim) -> bool:
+        """Whether the latest claim stayed within its limits, so that the service has left out no due command."""
+        limit = self._latest.request["limit"] if self._latest else 1
+        return len(claim.items) < limit and sum(len(item.envelope) for item in claim.items) < MIN_CLAIM_BYTES
+
     def _adapt_bytes(self, claim: Claim) -> None:
         """Set `max_bytes` to what the link carries in TRANSFER_S, but at most twice this response."""
         if (received := sum(len(item.envelope) for item in claim.items)) >= MIN_CLAIM_BYTES:

@@ -33,7 +33,6 @@ from postseal.device.network.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.network.responses import LONGEST_PAUSE_S
 from postseal.device.receiving.claims import (
     LEASE_MARGIN_S,
-    MIN_CLAIM_BYTES,
     SHORT_POLLS_S,
     Claim,
     Claims,
@@ -414,15 +413,14 @@ class Receiver:
             self._conditions.clear("receiver")
             self._conditions.expire("claiming", claim.lease_s)  # Until then, an abandoned lease may hide a command.
             self.delay.on_claim(has_short_polls=call.has_threads and uptime_s() < self._claims.short_polls_until_s)
-        self._forget_ended(claim, skipped)
+        if self._claims.had_room(claim):
+            self._forget_ended(claim, skipped)
         return claim
 
     def _forget_ended(self, claim: Claim, skipped: set[str]) -> None:
         """Forget the problems of commands that the claim would have repeated if they had not ended."""
         unchecked = skipped | {*claim.disabled, *(item.project for item in claim.items if item.attempt > 1)}
         unsettled_s = self._claims.lease_s + LEASE_MARGIN_S
-        if len(claim.items) >= self._claims.size or sum(len(item.envelope) for item in claim.items) >= MIN_CLAIM_BYTES:
-            unsettled_s = RETRY_OVERDUE_S  # The claim may have had no room for them.
         self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
         self._failures.expire(unchecked, unsettled_s, self._settlements.unconfirmed)
 
