@@ -338,7 +338,7 @@ class Sender:
             batcher.paused = {}
             return
         batcher.load_stuck()
-        if self._unrecorded:  # The outbox may still be unwritable, and the service already has these events.
+        if self._unrecorded:  # If the outbox is still unwritable, the first batch is wasted traffic.
             batcher.size.max_bytes = SMALLEST_BATCH_BYTES
         try:
             while not job.stop.is_set() and (step := self._send_batch(job)) is not _Step.DONE:

@@ -189,7 +189,8 @@ class Syncer:
                     self._run_jobs(send, report, stop, on_round)
                     self._record(report)
                     for sender in self._senders.values():
-                        sender.forget_unrecorded()
+                        if not sender.error:  # In an outage, the sync has written nothing.
+                            sender.forget_unrecorded()
                     for subject in ("closing gaps", "uploading"):
                         self._home.conditions.clear(subject)
                     if error := self._find_error():
