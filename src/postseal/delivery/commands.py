@@ -97,6 +97,7 @@ class _StoredResult(Struct):
     """A `CommandResult` that ingest has validated. `value` stays raw: decoding a page of them could take a second."""
 
     kind: Literal["command-result"]
+    command: UUID
     status: Literal["succeeded", "rejected"]
     value: Raw = Raw()
     code: str | None = None
@@ -246,7 +247,8 @@ async def find_answered(connection: Connection, leases: Sequence[Lease]) -> dict
     }
     rows = await (await execute_indexed(connection, READ_RESULTS, parameters)).fetchall()
     results = zip(leases, (_decode_result(event) for [event] in rows), strict=True)
-    return {lease.delivery: result.status == "succeeded" for lease, result in results if result}
+    own = [result for lease, result in results if result and result.command == lease.delivery]
+    return {result.command: result.status == "succeeded" for result in own}
 
 
 class OneCommand(Request):
