@@ -153,7 +153,7 @@ def diagnose_a_webhook(mouse: Mouse, tenant: Tenant):
     mouse.click("New delivery")
     mouse.submit(data=json.dumps(decision()), idempotency_key="order:00017")
     mouse.click("Show delivery")
-    mouse.read("Waiting for a worker.")
+    mouse.read("Waiting for a worker, or for the receiver to answer earlier deliveries.")
     run_worker(tenant.site)
     mouse.click("orders")
     mouse.read("Failing since", "HTTP 404 Not Found", "check the URL")
