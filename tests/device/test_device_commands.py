@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import msgspec
@@ -30,10 +30,11 @@ from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
 from postseal.delivery.groups import Groups
+from postseal.delivery.pull import PullQueue
 from postseal.device import Command, Device, DeviceError, Reject, enrolment
 from postseal.device.sending.events import PendingEvent
 from postseal.device.storage.home import Home
-from postseal.errors import AdminError
+from postseal.errors import AdminError, Unavailable
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
 from until import until, until_async
@@ -561,6 +562,24 @@ def test_an_answered_command_is_not_handed_out_again(
     assert commands.result(second) == {"number": 2}
     assert plane.operate(show_delivery, TenantDelivery(first)).state == verdict
     assert not [each for each in requests if b'"sequence":1,' in each]  # The device had nothing to settle.
+
+
+def test_an_answered_command_is_left_out_of_a_claim_that_is_sent_twice(
+    plane: Plane, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch
+):
+    """The second copy returns the leases of the first. They include the command if settling it has failed."""
+
+    def repeat_claims(request: bytes) -> None:
+        if b"/claim" in request:
+            forward(plane.url, request)
+
+    send(commands, 1)
+    device.receive(echo)
+    plane.query(UNSETTLE, 1)
+    monkeypatch.setattr(PullQueue, "settle", AsyncMock(side_effect=Unavailable("the database is busy")))
+    with listening(between(plane.url, repeat_claims)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(echo).claimed == 0
 
 
 def test_command_that_fails_verification_is_done_and_can_be_redriven(plane: Plane, device: Device, commands: Commands):

@@ -266,14 +266,26 @@ class PullQueue:
         return destinations
 
     async def find_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[Lease, float]]:
-        """Return the device's running leases with this token, and their remaining seconds."""
-        rows = await self._query_leases(FIND_LEASES, caller, token)
-        return [(lease, row[-1]) for row in rows if (lease := Lease(*row[:-1])).destination == caller.device]
+        """Return the device's running leases with this token and their remaining seconds, except answered commands."""
+        parameters = await self._select_leases(caller, token)
+
+        async def read(connection: Connection) -> list[tuple[Lease, float]]:
+            rows = await (await execute_indexed(connection, FIND_LEASES, parameters)).fetchall()
+            found = [(lease, row[-1]) for row in rows if (lease := Lease(*row[:-1])).destination == caller.device]
+            answered = await find_answered(connection, [lease for lease, _ in found])
+            return [(lease, remaining_s) for lease, remaining_s in found if lease.delivery not in answered]
+
+        return await self._database.transact(read, tenant=caller.tenant)
 
     async def renew_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[str, str, int]]:
         """Restart the leases with this token. Return the delivery, project and attempt of each. Raises RateLimited."""
         self._take_permit(caller)
-        return await self._query_leases(RENEW_LEASES, caller, token)
+        parameters = await self._select_leases(caller, token)
+
+        async def renew(connection: Connection) -> list[tuple[str, str, int]]:
+            return await (await execute_indexed(connection, RENEW_LEASES, parameters)).fetchall()
+
+        return await self._database.transact(renew, tenant=caller.tenant)
 
     async def claim(
         self,
@@ -361,15 +373,11 @@ class PullQueue:
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
 
-    async def _query_leases(self, statement: LiteralString, caller: VerifiedIdentity, token: UUID) -> list[Any]:
+    async def _select_leases(self, caller: VerifiedIdentity, token: UUID) -> dict[str, Any]:
+        """Return the parameters of FIND_LEASES and RENEW_LEASES."""
         streams = list((await self.find_destinations(caller)).streams.values())
         parameters = {"tenant": caller.tenant, "device": caller.device, "streams": streams, "token": token}
-        parameters |= {"limit": MAX_CLAIMED, "max_bytes": MAX_LEASED_BYTES, "lease_s": self._lease_s}
-
-        async def run(connection: Connection) -> list[Any]:
-            return await (await execute_indexed(connection, statement, parameters)).fetchall()
-
-        return await self._database.transact(run, tenant=caller.tenant)
+        return parameters | {"limit": MAX_CLAIMED, "max_bytes": MAX_LEASED_BYTES, "lease_s": self._lease_s}
 
     async def _claim(
         self,
