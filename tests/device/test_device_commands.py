@@ -31,7 +31,7 @@ from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
 from postseal.delivery.groups import Groups
 from postseal.delivery.pull import PullQueue
-from postseal.device import Command, Device, DeviceError, Reject, enrolment
+from postseal.device import Command, Device, DeviceError, EventInvalid, Reject, enrolment
 from postseal.device.sending.events import PendingEvent
 from postseal.device.storage.home import Home
 from postseal.errors import AdminError, Unavailable
@@ -580,6 +580,19 @@ def test_an_answered_command_is_left_out_of_a_claim_that_is_sent_twice(
     with listening(between(plane.url, repeat_claims)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         assert device.receive(echo).claimed == 0
+
+
+def test_an_event_cannot_take_the_idempotency_key_of_a_result(device: Device, commands: Commands):
+    """The result was dropped without a word."""
+
+    def handle(command: Command) -> dict[str, int]:
+        with pytest.raises(EventInvalid, match="reserved for the results of commands"):
+            device.send("heartbeat", beat(1), idempotency_key=f"result:{command.event_identity}")
+        return {"number": 1}
+
+    command = send(commands)
+    device.receive(handle)
+    assert commands.result(command) == {"number": 1}
 
 
 def test_command_that_fails_verification_is_done_and_can_be_redriven(plane: Plane, device: Device, commands: Commands):

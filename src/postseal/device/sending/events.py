@@ -43,6 +43,7 @@ from postseal.wire.payload import (
     IDEMPOTENCY_KEY,
     LATEST_MS,
     PROTOCOL,
+    RESULT_KEY_PREFIX,
     SCHEMA_VERSION,
     Kind,
     Kinds,
@@ -51,6 +52,7 @@ from postseal.wire.payload import (
 
 MAX_PATH_CHARACTERS: Final = 100  # In the description of an invalid member.
 FIELD_NAME: Final = re.compile("[A-Za-z_][A-Za-z0-9_]{0,23}")  # An error may quote such a key. Most tokens are longer.
+RESULT_KEY: Final = re.compile(RESULT_KEY_PREFIX + "[0-9a-f]{64}")
 MAX_LEVELS: Final = 64  # The service cannot parse much deeper data, which would look like damage in transit.
 PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory.
 # The flag may be damaged, so the payload must also have the values of `make_heartbeat`.
@@ -178,6 +180,8 @@ class EventWriter:
             raise EventInvalid(f"pass one of this device's projects as `project` or --project: {names}")
         if (key := event.idempotency_key) is not None and not IDEMPOTENCY_KEY.fullmatch(key):
             raise EventInvalid(f"idempotency_key must have {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
+        if key is not None and RESULT_KEY.fullmatch(key) and event.kind != "command-result":
+            raise EventInvalid("this idempotency_key is reserved for the results of commands: use another prefix")
         if not isinstance(cast("object", event.data), Mapping):
             raise EventInvalid(f"an event's data must be a dict, not {type(event.data).__name__}")
         if event.data.get("kind", event.kind) != event.kind:
