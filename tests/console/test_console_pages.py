@@ -251,6 +251,12 @@ def test_an_intent_says_why_it_waits(site: ConsoleSite, bare: Tenant):
     assert "Waiting for a worker to sign it." in visitor.get(path).text
 
 
+def test_a_delivery_without_a_failure_says_why_it_waits(site: ConsoleSite, tenant: Tenant):
+    """The missing advice left a second full stop."""
+    page = site.sign_in().get(f"{tenant.base}deliveries/{tenant.enqueue('ledger')}").text
+    assert "for the receiver to answer earlier deliveries.</p>" in page
+
+
 def test_intents_continue_on_the_next_page(site: ConsoleSite, bare: Tenant, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.console.deliveries.PAGE_ROWS", 1)
     for key in ("intent:1", "intent:2"):
