@@ -173,7 +173,10 @@ class Unavailable(PostsealError):
     `for_log` replaces the message in the log, where advice for the caller does not help.
     `is_fenced` says that the tenant is not active in the cell that responded.
     `is_excess` says that callers exceeded a limit, as they can on a healthy service.
+    `retry_after_s` is the pause that the service or a gateway has asked a client for.
     """
+
+    retry_after_s: float = 0.0
 
     def __init__(
         self, *args: object, for_log: str | None = None, is_fenced: bool = False, is_excess: bool = False

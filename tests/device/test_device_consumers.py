@@ -223,9 +223,11 @@ def test_both_command_clients_have_the_same_methods():
     assert blocking == asynchronous
 
 
-@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize(
+    ("status", "fields"), [(429, []), (503, []), (403, ["Retry-After: 0"]), (420, ["Retry-After: 0"])]
+)
 def test_a_gateways_rate_limit_neither_shrinks_pages_nor_starves_acknowledgements(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int, fields: list[str]
 ):
     """Regression: pages shrank to one event, and the cursor was never saved."""
     monkeypatch.setattr(Backoff, "pause_s", lambda *_: 0.001)
@@ -238,7 +240,7 @@ def test_a_gateways_rate_limit_neither_shrinks_pages_nor_starves_acknowledgement
 
     def admit_every_fifth(request: bytes) -> bytes | None:
         requests.append(request)
-        return answer(f"{status} X", b"<html>") if len(requests) % 5 else None
+        return answer(f"{status} X", b"<html>", *fields) if len(requests) % 5 else None
 
     secret = credential(plane, "consumer")
     with proxy(plane, admit_every_fifth) as url, Feed(url, secret, project=PROJECT, subscription="billing") as feed:
@@ -246,6 +248,28 @@ def test_a_gateways_rate_limit_neither_shrinks_pages_nor_starves_acknowledgement
         next(feed)
         assert plane.query("SELECT position FROM subscription_cursors WHERE tenant = %s") == [(1,)]
     assert set(re.findall(rb"limit=(\d+)", b"".join(requests))) == {b"1000"}
+
+
+def test_reads_and_acknowledgements_wait_for_a_gateways_retry_after(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(Backoff, "pause_s", lambda _, retry_after_s: retry_after_s or 0.001)
+    monkeypatch.setattr(feed_module, "ACK_INTERVAL_S", 0)
+    monkeypatch.setattr(feed_module, "THROTTLED_ACK_S", 60.0)
+    send(device, 1, 2)
+    device.sync()
+    seconds = {b"/events": [7], b"/ack": [9_999]}
+
+    def refuse(request: bytes) -> bytes | None:
+        left = next((each for path, each in seconds.items() if path in request), [])
+        return answer("403 X", b"<html>", f"Retry-After: {left.pop()}") if left else None
+
+    secret = credential(plane, "consumer")
+    with proxy(plane, refuse) as url, Feed(url, secret, project=PROJECT, subscription="billing") as feed:
+        monkeypatch.setattr(feed._transport.closed, "wait", wait := Mock())
+        feed.ack(next(feed))
+        next(feed)
+    assert [call.args[0] for call in wait.call_args_list if call.args[0] > 0] == [7, 30]
 
 
 def test_an_acknowledgement_waits_longer_until_a_slow_rate_limit_admits_it(

@@ -301,7 +301,7 @@ class _Reader:
                 if time.monotonic() >= started_s + self._ack_wait_s:
                     self._ack_wait_s = min(2 * self._ack_wait_s, MAX_THROTTLED_ACK_S)
                     raise
-            transport.closed.wait(ACK_INTERVAL_S)
+                transport.closed.wait(max(ACK_INTERVAL_S, error.retry_after_s))
             was_throttled = True
         self._ack_wait_s = min(max(THROTTLED_ACK_S, 2 * (time.monotonic() - started_s)), MAX_THROTTLED_ACK_S)
         pause_s = self._ack_wait_s if was_throttled else ACK_INTERVAL_S  # Leave most of the time for events.

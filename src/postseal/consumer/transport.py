@@ -21,7 +21,7 @@ from postseal.device.logs import get_logger
 from postseal.device.network.connection import TlsCache
 from postseal.device.network.failover import MAX_ADDRESSES, LastResponse
 from postseal.device.network.http import Backoff, HttpClient, Session, is_allowed_url
-from postseal.device.network.responses import ForeignResponse, Response, Throttled
+from postseal.device.network.responses import ForeignResponse, Response, Throttled, read_retry_after_s
 from postseal.errors import (
     INVALID_JSON,
     RETRIES,
@@ -42,6 +42,7 @@ QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run
 QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses shrink the page and the long poll.
 THROTTLED_REPEATS: Final = 30  # Replaces QUICK_REPEATS under a rate limit, where small pages only need more requests.
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
+WAIT_STATUSES: Final = (403, 420, 429, 503)  # With `Retry-After`, these are a gateway's rate limit.
 BODY_DAMAGED: Final = "request damaged in transit"  # Replaces `request_invalid`, because a retry can succeed.
 BODY_FAULTS: Final = (BODY_DAMAGED, Reason.REQUEST_TIMEOUT)
 BODY_ADVICE: Final = f"{RETRIES} look for a slow link, or a proxy that drops request bodies."
@@ -79,7 +80,14 @@ class _Client(HttpClient):
         if status == HTTPStatus.NO_CONTENT:
             response = Response(None, b"null", None, None, lambda: None)
         else:
-            response = super()._parse(status, headers, raw)
+            try:
+                response = super()._parse(status, headers, raw)
+            except ForeignResponse as error:
+                if status not in WAIT_STATUSES or "retry-after" not in headers:
+                    raise
+                throttled = Throttled(status, error.advice)
+                throttled.retry_after_s = read_retry_after_s(headers)
+                raise throttled from None
         # An overloaded service sends `unavailable` before it reads the nonce. Trusting that reason is harmless, because
         # it leaves the outcome unknown.
         if "postseal-nonce" not in headers and response.reason != Reason.UNAVAILABLE:
@@ -128,8 +136,8 @@ class Transport:
         self._retry_for_s = retry_for_s
         self._scale = 1.0  # Shortens pages for slow links, and long polls for proxies that end them.
         self._losses = 0  # Requests with `limit` or `wait_s` that were lost in a row.
-        self._is_throttled = False  # Whether the latest of those losses was a gateway's 429 or 503.
-        self.is_rate_limited = False  # Whether the latest page arrived right after a 429 or 503.
+        self._is_throttled = False  # Whether the latest of those losses was a gateway's rate limit.
+        self.is_rate_limited = False  # Whether the latest page arrived right after such a loss.
 
     @property
     def warnings(self) -> Sequence[str]:
@@ -214,7 +222,9 @@ class Transport:
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
                     message = f"{error.problem}. {_advise_after_last_attempt(method, advice, doubt)}"
-                    raise Unavailable(message, is_fenced=is_fenced, is_excess=isinstance(error, Throttled)) from None
+                    failure = Unavailable(message, is_fenced=is_fenced, is_excess=isinstance(error, Throttled))
+                    failure.retry_after_s = error.retry_after_s or 0.0
+                    raise failure from None
                 log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
         raise Unavailable(f"The client is closed. Create a new one. {doubt}".rstrip())

@@ -1,7 +1,7 @@
 """Tells the service's responses from those of gateways, proxies and login pages, and decodes them.
 
-Only a response in the service's own format counts. The status, `Retry-After` and `Date` of any other response are not
-trusted. A gateway may have replaced the body of a refusal, so the status can justify another request. Only the
+Only a response in the service's own format counts. A device does not trust the status, `Retry-After` or `Date` of any
+other. A gateway may have replaced the body of a refusal, so the status can justify another request. Only the
 service's response to that request changes anything.
 """
 
@@ -134,7 +134,7 @@ class ForeignResponse(RequestLost):
 
 
 class Throttled(ForeignResponse):
-    """A gateway responded with 429 or 503, as its rate limit does."""
+    """A gateway responded with 429 or 503, as its rate limit does. A consumer also trusts `Retry-After`."""
 
 
 class RateLimited(Throttled):
@@ -261,11 +261,15 @@ def parse(
                     " Also look for a proxy that rewrites paths or requests an error page."
                 )
                 raise RequestLost("the service does not know the path", advice=advice, code="path_unknown")
-            # A proxy may have set the header, so the pause is limited. A retry that comes too early costs no permit.
-            seconds = headers.get("retry-after", "") if status in _RETRY_STATUSES else ""
-            retry_after_s = min(float(seconds), LONGEST_PAUSE_S) if seconds.isascii() and seconds.isdigit() else None
+            retry_after_s = read_retry_after_s(headers) if status in _RETRY_STATUSES else None
             return Response(problem, raw, retry_after_s, now_ms, report)
     raise foreign_response(status)
+
+
+def read_retry_after_s(headers: http.client.HTTPMessage) -> float | None:
+    """Return the seconds in `Retry-After`. A proxy may have set the header, so the pause is limited."""
+    seconds = headers.get("retry-after", "")
+    return min(float(seconds), LONGEST_PAUSE_S) if seconds.isascii() and seconds.isdigit() else None
 
 
 def check_echo(headers: http.client.HTTPMessage, path: str, expected: str, header_nonce: str) -> None:
