@@ -10,7 +10,7 @@ from hashlib import sha256
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
@@ -511,6 +511,34 @@ def test_follow_outlasts_a_proxys_refusals_and_shrinks_its_pages(
     with proxy(url, refuse) as refusing:
         assert "unknown, expired or revoked" in cli("feed", "tail", tenant, "apollo", "--follow", "--url", refusing).err
     assert limits == [1, 500, 250, 125]
+
+
+@pytest.mark.parametrize("body", [b"<html>", problem("unavailable", retryable=True)], ids=["gateway", "service"])
+def test_follow_waits_for_retry_after(
+    cli: Cli, url: str, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch, *, body: bytes
+) -> None:
+    monkeypatch.setattr("postseal.cli.feed.asyncio", Mock(run=asyncio.run, sleep=(sleep := AsyncMock())))
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(shared_access, tenant, None, ["apollo"], "consumer").reveal())
+    answers = [None, answer("503 X", body, "Retry-After: 20")]
+
+    def refuse(request: bytes) -> bytes | None:
+        return answers.pop(0) if answers else forward(url, request.replace(b"Authorization:", b"Other:"))
+
+    with proxy(url, refuse) as refusing:
+        assert "unknown, expired or revoked" in cli("feed", "tail", tenant, "apollo", "--follow", "--url", refusing).err
+    sleep.assert_awaited_once_with(20)
+
+
+def test_only_a_read_is_repeated_after_a_gateways_short_retry_after(
+    cli: Cli, url: str, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.device.network.http.Backoff.pause_s", pause := Mock(return_value=0.001))
+    answers = [answer("429 X", b"<html>", "Retry-After: 2")] * 2
+    with proxy(url, lambda _request: answers.pop() if answers else None) as limiting:
+        assert "outcome is unknown" in cli("device", "retire", tenant, "d1", "--url", limiting).why
+        monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(shared_access, tenant, None, ["apollo"], "consumer").reveal())
+        assert cli("feed", "tail", tenant, "apollo", "--url", limiting).code == 0
+    pause.assert_called_with(2)
 
 
 def test_several_subscriptions_and_devices_go_at_once(remote: Cli, tenant: str, shared_access: Access) -> None:

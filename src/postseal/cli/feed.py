@@ -118,7 +118,7 @@ async def _print_feed(
             if not retry_s:
                 say(f"retrying after a failure: {error}")
             retry_s = min(2 * retry_s or POLL_S, LONGEST_RETRY_S)
-            await asyncio.sleep(retry_s)
+            await asyncio.sleep(max(retry_s, error.retry_after_s))
             continue
         with exiting_on_signal():  # The reader of stdout may have stopped.
             for item in page.items:

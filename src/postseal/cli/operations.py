@@ -504,6 +504,10 @@ USE_NEW_CELL: Final = f"{TENANT_FENCED}: after a move, use the URL of the tenant
 class RemoteUnavailable(PostsealError):
     """A remote request failed. The message already says if the outcome is unknown, so no advice is appended."""
 
+    def __init__(self, message: str, retry_after_s: float) -> None:
+        super().__init__(message)
+        self.retry_after_s = retry_after_s
+
 
 class RemoteService:
     """A client of a service. It repeats no request that may have taken effect. Unusable arguments end the command."""
@@ -569,7 +573,7 @@ class RemoteService:
         except Refused as error:
             raise AdminError(error.reason, error.detail or error.reason) from None
         except Unavailable as error:
-            raise RemoteUnavailable(if_fenced if error.is_fenced else str(error)) from None
+            raise RemoteUnavailable(if_fenced if error.is_fenced else str(error), error.retry_after_s) from None
 
 
 def _encode(operation: AnyOperation, request: Request) -> tuple[str, dict[str, Any]]:
