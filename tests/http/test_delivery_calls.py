@@ -664,3 +664,35 @@ def test_a_revocation_stops_the_cancellation_of_a_broadcast(publisher: Publisher
     with as_owner(publisher.site.access) as owner:  # The credential stays in the cache.
         owner.execute("UPDATE credentials SET revoked_at = now() WHERE tenant = %s", [publisher.tenant])
     assert publisher.post(f"{path}/{broadcast}/cancel", {}).status == 401
+
+
+@pytest.mark.parametrize(
+    ("path", "members"),
+    [
+        (DELIVERIES, {"destination": "orders", "kind": DATA["kind"]}),
+        ("/v1/projects/apollo/commands", {"device": "d1", "kind": DATA["kind"]}),
+        ("/v1/projects/apollo/broadcasts", {"devices": "all", "kind": DATA["kind"]}),
+        ("/v1/admin/projects/apollo/deliveries", {"destination": "orders"}),
+    ],
+)
+def test_data_with_a_repeated_member_is_refused(publisher: Publisher, path: str, members: dict[str, str]) -> None:
+    """The service signed the last value, which another parser of the same request may not have read."""
+    credential = publisher.credential("operator" if "admin" in path else "sender")
+    body = json.dumps(members | {"data": DATA}).replace('"data": {', '"data": {"revision": 7, ').encode()
+    answer = publisher.post(path, body, credential=credential, idempotency_key="k")
+    assert (answer.reason, "repeats a member" in answer.document["detail"]) == ("payload_invalid", True)
+    assert publisher.destination.highest() == 0
+
+
+def test_a_batch_refuses_only_the_deliveries_that_repeat_a_member(publisher: Publisher) -> None:
+    repeats = {
+        r'{"a":1,"a":1}': True,
+        r'{"a":[{"b":1,"\u0062":2}]}': True,
+        r'{"a":1,"a":"\u003a"}': True,
+        r'{"a":1,"a":"\\\u003A"}': True,
+        r'{"a":{"a":":"},"b":[{"a":1},{"a":1}]}': False,
+        r'{"a:":"\u003a\\u003a\\u003A\u003c"}': False,
+    }
+    items = ",".join(f'{{"destination":"orders","kind":"a.b","idempotencyKey":"k","data":{each}}}' for each in repeats)
+    results = publisher.post(DELIVERIES, f'{{"deliveries":[{items}]}}'.encode()).document["items"]
+    assert ["repeats a member" in each["detail"] for each in results] == list(repeats.values())

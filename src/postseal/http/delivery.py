@@ -42,6 +42,7 @@ from postseal.http.routing import (
     WaitSeconds,
     any_of,
     check_raw_data,
+    check_unique_members,
     decode_body,
     json_body,
     json_response,
@@ -389,6 +390,7 @@ class SenderEndpoints:
         data = decode_body(raw, dict[str, Any], name="data")
         if problem := describe_excess(data, max_bytes) or describe_reserved(item.kind, idempotency_key):
             raise Refused(Reason.PAYLOAD_INVALID, problem)
+        check_unique_members(raw, data)
         if data.setdefault("kind", item.kind) != item.kind:
             raise Refused(Reason.REQUEST_INVALID, "data.kind differs from kind; leave it out")
         if item.expires_in_s and item.expires_at_ms is not UNSET:

@@ -7,6 +7,7 @@ signature. The admin API has one route for each path of each operation.
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, reduce
 from types import NoneType, UnionType
@@ -320,6 +321,19 @@ def check_raw_data(raw: bytes, max_payload_bytes: int) -> None:
         raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {max_payload_bytes} bytes: send less data")
 
 
+def check_unique_members(raw: bytes, data: dict[str, Any]) -> None:
+    """Raise Refused if decoding `raw` to `data` has dropped a repeated member.
+
+    Each member has a colon, so a dropped member lowers their number. Counting is much faster than parsing again.
+    """
+    colons = raw.count(b":")
+    if b"\\" in raw and rb"\u003" in raw:  # The encoder does not escape a colon in a string.
+        colons += raw.replace(rb"\\", b"").lower().count(rb"\u003a")
+    with suppress(RecursionError):  # `canonical_json` reports this.
+        if colons > len(data) and colons > msgspec.json.encode(data).count(b":"):
+            raise Refused(Reason.PAYLOAD_INVALID, "data repeats a member: give each member once")
+
+
 def read_headers(headers: Headers, schema: type[Q]) -> Q:
     """Read the headers that `schema` names. Raises Refused if one is invalid or repeated."""
     try:
@@ -461,9 +475,12 @@ def _operation_body(operation: Operation[Any, Any], schema: type[Struct], max_pa
     """Describe a body whose `data` is measured before it is decoded."""
 
     def decode(raw: bytes) -> Struct:
-        if "data" in operation.fields:
-            check_raw_data(bytes(decode_body(raw, _RawData).data), max_payload_bytes)
-        return decode_body(raw, schema)
+        if "data" not in operation.fields:
+            return decode_body(raw, schema)
+        check_raw_data(raw_data := bytes(decode_body(raw, _RawData).data), max_payload_bytes)
+        body: Any = decode_body(raw, schema)
+        check_unique_members(raw_data, body.data or {})
+        return body
 
     return Body(Content(JSON, schema), decode, max_request_bytes(operation, max_payload_bytes))
 
