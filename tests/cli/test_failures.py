@@ -537,3 +537,9 @@ def test_a_thread_that_cannot_start_is_reported_in_one_line(capsys: pytest.Captu
     finally:
         threading.stack_size(previous)
     assert "TasksMax" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["migrate", "verify"])
+def test_a_refused_connection_has_advice(cli: Cli, command: str) -> None:
+    why = cli(command, "--database-url", "postgresql://u@127.0.0.1:1/d").why
+    assert why.count("Check that PostgreSQL is running") == 1

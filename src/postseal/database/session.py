@@ -84,6 +84,8 @@ UNUSABLE_ADVICE = (
 SERVER_FULL = "too many (clients|connections)|remaining connection slots|no more connections"
 CONNECT_ADVICE: Final = {
     SERVER_FULL: "Close other sessions, or raise the connection limit",
+    "Connection refused": "Check that PostgreSQL is running, and check the host and port in `database_url`",
+    "failed to resolve host": "Check the host in `database_url`, and this machine's DNS",
     "statement pooling mode": "Set PgBouncer's pool_mode to transaction",
     "bouncer config error": "See PgBouncer's log, and check its `auth_query` and `auth_user`",
     "permission denied for database": "Grant CONNECT on the database to the owner and to each role in the roles file",
