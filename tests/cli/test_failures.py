@@ -543,3 +543,9 @@ def test_a_thread_that_cannot_start_is_reported_in_one_line(capsys: pytest.Captu
 def test_a_refused_connection_has_advice(cli: Cli, command: str) -> None:
     why = cli(command, "--database-url", "postgresql://u@127.0.0.1:1/d").why
     assert why.count("Check that PostgreSQL is running") == 1
+
+
+@pytest.mark.parametrize("line", ["key rotate acme --url ", "verify --service-url=", "tenant create acme --url="])
+def test_a_command_without_a_remote_form_explains_that(cli: Cli, line: str) -> None:
+    ran = cli(*f"{line}https://postseal.example".split())
+    assert (ran.code, "direct access to the database" in ran.err) == (2, True)

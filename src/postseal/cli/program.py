@@ -59,6 +59,7 @@ NOUNS = {
     "login": "Manage the database logins that may enqueue.",
     "envelope": "Sign or inspect an envelope.",
 }
+REMOTE_OPTIONS = {"--url", "--service-url"}
 SYNONYMS = {"enrol": "enroll", "delete": "remove", "remove": "delete"}
 
 
@@ -85,6 +86,11 @@ class _Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         options = {name: each for each in self.get_params(ctx) if isinstance(each, TyperOption) for name in each.opts}
+        if REMOTE_OPTIONS.isdisjoint(options) and not REMOTE_OPTIONS.isdisjoint(each.split("=")[0] for each in args):
+            ctx.fail(
+                "This command does not work through the service, so it has no --url. "
+                "Run it without that option, on a machine with direct access to the database."
+            )
         for word, following in pairwise(args):
             if word in options and not options[word].is_flag and following.partition("=")[0] in options:
                 ctx.fail(f"{word} needs a value, but another option follows it. Check for an unset shell variable.")
