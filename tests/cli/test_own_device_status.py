@@ -237,3 +237,13 @@ def test_healthy_device_reports_no_problems():
     """Clock rounding and events in flight must not cause warnings."""
     assert "!" not in status_text() + status_text(pending=2, contiguous=1) + status_text(skew_ms=-1_500)
     assert "has not answered yet" in status_text(contact_ms=None)
+
+
+@pytest.mark.parametrize(
+    ("line", "meant"),
+    [("status acme d1", "device show"), ("rotate-key acme d1", "key rotate"), ("status --jsn", None)],
+)
+def test_names_after_a_device_command_point_to_the_operators_command(machine: Machine, line: str, meant: str | None):
+    ran = machine(*line.split())
+    assert (ran.code, "unrecognized arguments" in ran.err) == (2, True)
+    assert f"`postseal {meant}`" in ran.err if meant else "operator" not in ran.err

@@ -72,6 +72,7 @@ EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
 MAX_LISTED_CHARACTERS = 100  # Of an event's data in a table.
 # Matches the name of a quoted command. A single word, such as `sync`, only mentions the command.
+FOR_OPERATORS = {"status": "device show", "rotate-key": "key rotate", "outbox list": "rejected-event list"}
 ADVISED_COMMAND = rf"`(postseal device |(?=[\w-]+ ))(outbox \w+|{'|'.join(ON_DEVICE)})(?=[ `])"
 
 D = TypeVar("D", bound=Device)
@@ -117,7 +118,13 @@ def run(words: Sequence[str]) -> None:
 
 def _parse_arguments(words: Sequence[str]) -> Namespace:
     try:
-        return parser().parse_args(words)
+        args, extra = parser().parse_known_args(words)
+        if extra:
+            problem = f"unrecognized arguments: {' '.join(extra)}"
+            if (meant := FOR_OPERATORS.get(args.command)) and not extra[0].startswith("-"):
+                problem += f". This command acts on this machine's device. An operator uses `postseal {meant}`."
+            args.usage_error(problem)
+        return args
     finally:
         if sys.stdout:
             sys.stdout.flush()  # argparse does not flush its help, so a write error would appear only at exit.
