@@ -1,5 +1,6 @@
 """Keeps secrets out of stderr, the audit log, and the tracebacks that applications report with local variables."""
 
+import re
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -21,6 +22,11 @@ SENSITIVE = (
 OWN_PACKAGES: Final = ("postseal", "nats")
 # These functions call the application's handlers and iterators, and pass no secret to a library.
 CALLERS_OF_APPLICATION: Final = ("call_handler", "_Reader._take", "Device.send_all", "Commands.send_many")
+
+
+def mask_secrets(text: str) -> str:
+    """Return `text` with each match of SENSITIVE masked."""
+    return re.sub(SENSITIVE, r"\1\2\3\4***", text)
 
 
 def hides_locals(function: Callable[P, T]) -> Callable[P, T]:

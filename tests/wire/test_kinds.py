@@ -387,3 +387,12 @@ def test_the_documented_example_works():
     assert refusal(schema, f"{name}.json") == (
         "kind schema acme.door-opened.json, at #/properties/by: a string needs maxLength or pattern"
     )
+
+
+@pytest.mark.parametrize("secret", ["ps_" + "0" * 32 + "_" + "s3cret" * 7, "whsec_+/" + "s3cret" * 7])
+@pytest.mark.parametrize("members", ['"%s": 1', '"%s": 1, "%s": 1'], ids=["unknown", "repeated"])
+def test_a_schema_error_masks_a_secret(secret: str, members: str):
+    raw = '{"type": "object", "properties": {"kind": {"const": "acme.a"}}, ' + members.replace("%s", secret) + "}"
+    with pytest.raises(kind_schemas.SchemaError, match=r"_\*\*\*") as refused:
+        kind_schemas.check_tenant_schema(raw.encode())
+    assert "s3cret" not in str(refused.value)

@@ -17,7 +17,7 @@ from itertools import takewhile
 from typing import Any, TextIO
 
 from postseal import stdio
-from postseal.sensitive import SENSITIVE
+from postseal.sensitive import mask_secrets
 
 ON_DEVICE = {
     "init": "Enrol this machine with a one-time code or a fleet code.",
@@ -60,7 +60,7 @@ class SecretFilter:
         """Return `text` with its secrets masked."""
         for secret, masked in self._masks.items():
             text = text.replace(secret, masked)
-        return re.sub(SENSITIVE, r"\1\2\3\4***", text)
+        return mask_secrets(text)
 
     def write(self, text: str) -> int:
         """Write `text` with its secrets masked."""

@@ -17,6 +17,7 @@ from urllib.parse import quote
 from jsonschema_rs import Draft202012Validator, RegexOptions, ValidationError
 
 from postseal.errors import StartupError
+from postseal.sensitive import mask_secrets
 from postseal.settings import Settings
 from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES
 from postseal.wire.payload import CUSTOM_KIND, NO_KINDS, Kind, Kinds, read_schema
@@ -77,7 +78,7 @@ class SchemaError(Exception):
     """An invalid schema. The message has a JSON pointer and the violated rule."""
 
     def __init__(self, path: _Pointer, message: str) -> None:
-        parts = (quote(str(part).replace("~", "~0").replace("/", "~1"), safe="$:@") for part in path)
+        parts = (quote(mask_secrets(str(part)).replace("~", "~0").replace("/", "~1"), safe="$:@*") for part in path)
         super().__init__(f"{'/'.join(('#', *parts))}: {message}")
 
 
@@ -141,7 +142,7 @@ def parse_schema(raw: bytes) -> Any:
         found: dict[str, Any] = {}
         for name, value in members:
             if name in found:
-                raise SchemaError((), f"an object repeats the member {json.dumps(name)}")
+                raise SchemaError((), f"an object repeats the member {json.dumps(mask_secrets(name))}")
             found[name] = value
         return found
 
