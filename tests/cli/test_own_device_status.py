@@ -241,7 +241,7 @@ def test_healthy_device_reports_no_problems():
 
 @pytest.mark.parametrize(
     ("line", "meant"),
-    [("status acme d1", "device show"), ("rotate-key acme d1", "key rotate"), ("status --jsn", None)],
+    [("status acme d1", "device show"), ("outbox list acme d1", "rejected-event list"), ("status --jsn", None)],
 )
 def test_names_after_a_device_command_point_to_the_operators_command(machine: Machine, line: str, meant: str | None):
     ran = machine(*line.split())

@@ -71,8 +71,8 @@ LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
 MAX_LISTED_CHARACTERS = 100  # Of an event's data in a table.
+FOR_OPERATORS = {"status": "device show", "outbox list": "rejected-event list"}
 # Matches the name of a quoted command. A single word, such as `sync`, only mentions the command.
-FOR_OPERATORS = {"status": "device show", "rotate-key": "key rotate", "outbox list": "rejected-event list"}
 ADVISED_COMMAND = rf"`(postseal device |(?=[\w-]+ ))(outbox \w+|{'|'.join(ON_DEVICE)})(?=[ `])"
 
 D = TypeVar("D", bound=Device)
