@@ -283,6 +283,44 @@ def test_readable_events_leave_a_damaged_outbox_that_has_no_room_for_a_repair(
     assert plane.cursor("sensor") == (count, count)
 
 
+@pytest.mark.parametrize("cause", ["half-empty pages", "long keys", "records of commands", "damaged index"])
+def test_no_repair_strands_readable_events_by_underestimating_its_copy(
+    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, cause: str
+):
+    """Regression: the repair moved the database away, and then ran out of space."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    plane = plane.with_tenant(PROJECT, "zeus")
+    event = Event(SMALL.kind, {"text": "x" * (1_800 if cause == "half-empty pages" else 1)}, project=PROJECT)
+    keys = [f"{n:0128}" if cause == "long keys" else None for n in range(1_000)]
+    with mounted(tmp_path / "disk", 9) as disk, patch("postseal.device.storage.repair.READ_RETRY_S", 0.0):
+        plane.enrol(home := disk / "home", "sensor", PROJECT, "zeus")
+        plane.operate(put_kind, NewKind(infer_schema([{"kind": LARGE.kind, **LARGE.data}])))
+        with Device(home) as device, patch("postseal.device.storage.space.DiskSpace.measure_copy", return_value=0):
+            for first in range(0, len(keys), 100):
+                device.send_all([replace(event, idempotency_key=key) for key in keys[first : first + 100]])
+            device.send_all([replace(event, project="zeus")] * 5)
+            with device._store.transaction() as database:
+                insert = "INSERT INTO received VALUES (?1, 'apollo', ?1, randomblob(32), randomblob(32), 0)"
+                database.executemany(insert, zip(range(5_000 if cause == "records of commands" else 0)))
+            [[root]] = device._store.query("SELECT rootpage FROM sqlite_master WHERE name = 'events_pending'")
+        content = (file := home / "device.db").read_bytes()
+        page = content.index(b'"sequence":1}') // 4_096 * 4_096
+        if cause == "damaged index":  # The root's first cell begins with the number of the first leaf.
+            cell = (root - 1) * 4_096 + int.from_bytes(content[(root - 1) * 4_096 + 12 :][:2])
+            page = (int.from_bytes(content[cell : cell + 4]) - 1) * 4_096
+        file.write_bytes(content[:page] + bytes(4_096) + content[page + 4_096 :])
+        (disk / "others").write_bytes(bytes(shutil.disk_usage(disk).free - len(content) * 92 // 100))
+        with Device(home) as device:
+            with pytest.raises(OutboxFull, match="too full to repair it"):
+                device.sync()
+            assert plane.cursor("sensor", "zeus") == (5, 5)
+            assert any("MiB of free space" in each.advice for each in Device.inspect(home).conditions)
+            (disk / "others").unlink()
+            assert device.sync().pending == 0
+    assert plane.cursor("sensor") == (1_000, 1_000)
+
+
 @pytest.mark.parametrize("lacks", ["space", "inodes"])
 def test_a_few_events_leave_a_damaged_outbox_if_no_empty_database_fits(
     plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, lacks: str

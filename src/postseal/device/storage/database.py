@@ -1,6 +1,7 @@
 """The file of the device's database: its schema, the checks for damage, and the meaning of SQLite's errors."""
 
 import errno
+import math
 import os
 import re
 import sqlite3
@@ -25,7 +26,10 @@ CONNECT_DESCRIPTORS: Final = 5  # Connecting briefly opens the database and its 
 BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
-MIN_ROW_BYTES: Final = 256  # A low estimate for an event's index entries and its columns besides the payload.
+COLUMN_BYTES: Final = 144  # An event's row without its payload, project and idempotency key.
+INDEX_BYTES: Final = 40  # An event's three index entries without its project and idempotency key.
+INDEX_FILL: Final = 0.85  # The used part of an index page.
+RECEIVED_BYTES: Final = 140  # A command's record and its index entry.
 MIN_SQLITE: Final = (3, 26)  # With 3.22, a repair or a failed fsync can lose events.
 IOERR_CORRUPTFS: Final = 8458  # A Python that was built with SQLite before 3.34 lacks this constant.
 READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, IOERR_CORRUPTFS}
@@ -325,17 +329,38 @@ def is_intact(database: sqlite3.Connection) -> bool:
 
 
 def has_unsent_beyond(database: sqlite3.Connection, room_bytes: float) -> bool:
-    """Whether a copy of the readable pending and rejected events would need more than this room.
+    """Whether a copy of the pending and rejected events, and of the records of commands, would exceed this room.
 
-    The estimate is low, because a repair that fits must not wait.
+    A repair that does not fit stops all uploads, and a repair that fits must not wait. So this counts whole pages.
+    An event that SQLite cannot reach counts as an average event, because the repair may still find it.
     """
-    select = "SELECT id FROM events WHERE state = 'pending' UNION ALL SELECT id FROM events WHERE state = 'rejected'"
-    measure = "SELECT total(length(payload) + ?) FROM events WHERE id = ?"
-    for [number] in database.execute(select):  # This reads only the indexes.
+    room_bytes *= 0.99  # The rest is for interior pages and the repair's report.
+    with suppress(sqlite3.DatabaseError):
+        select = "SELECT ifnull((SELECT max(id) FROM received) - (SELECT min(id) FROM received), 0)"
+        room_bytes -= database.execute(select).fetchone()[0] * RECEIVED_BYTES
+    numbers, select = list[int](), "SELECT id FROM events WHERE state = 'pending' AND project = ?"
+    for project in database.execute("SELECT project FROM streams").fetchall():
+        with suppress(sqlite3.DatabaseError):  # A damaged index must not hide the other projects.
+            numbers += (number for [number] in database.execute(select, project))
+    with suppress(sqlite3.DatabaseError):
+        numbers += (number for [number] in database.execute("SELECT id FROM events WHERE state = 'rejected'"))
+    measure = """
+        SELECT total(length(payload)), total(length(project)), total(length(idempotency_key))
+        FROM events WHERE id = ?"""
+    count = used_bytes = leaf_bytes = 0
+    for number in sorted(numbers):
         with suppress(sqlite3.DatabaseError):
-            if (room_bytes := room_bytes - database.execute(measure, [MIN_ROW_BYTES, number]).fetchone()[0]) < 0:
-                return True
-    return False
+            payload, project, key = map(int, database.execute(measure, [number]).fetchone())
+            local = repair.measure_local(size := payload + project + key + COLUMN_BYTES)
+            if local > leaf_bytes:  # The rest of the previous leaf stays empty.
+                used_bytes, leaf_bytes = used_bytes + repair.PAGE, repair.PAGE
+            overflow_bytes = math.ceil((size - local) / (repair.PAGE - 4)) * repair.PAGE
+            used_bytes += overflow_bytes + (3 * project + key + INDEX_BYTES) / INDEX_FILL
+            count, leaf_bytes = count + 1, leaf_bytes - local
+        if used_bytes > room_bytes:
+            return True
+    [unsent] = database.execute("SELECT total(pending + rejected) FROM streams").fetchone()
+    return used_bytes * unsent / max(count, 1) > room_bytes
 
 
 def check_files(file: Path, check: Callable[[sqlite3.Connection], bool]) -> bool:

@@ -710,13 +710,16 @@ def _find_cells(page: bytes) -> tuple[int, ...]:
     return struct.unpack_from(f">{min(count, (PAGE - 8) // 2)}H", page, 8)
 
 
+def measure_local(size: int) -> int:
+    """Return how many bytes of a record are in its leaf. Overflow pages have the rest."""
+    local = size if size <= MAX_LOCAL else MIN_LOCAL + (size - MIN_LOCAL) % (PAGE - 4)
+    return local if local <= MAX_LOCAL else MIN_LOCAL
+
+
 def _read_cell(page: bytes, offset: int, read: Callable[[int], bytes]) -> tuple[int, list[Any]]:
     size, offset = _read_varint(page, offset)
     rowid, offset = _read_varint(page, offset)
-    local = size  # The part of the record that is in the leaf.
-    if size > MAX_LOCAL:
-        local = MIN_LOCAL + (size - MIN_LOCAL) % (PAGE - 4)
-        local = local if local <= MAX_LOCAL else MIN_LOCAL
+    local = measure_local(size)
     record = bytearray(page[offset : offset + local])
     if local < size:
         [next_page] = struct.unpack_from(">I", page, offset + local)
