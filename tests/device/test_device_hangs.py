@@ -14,6 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
+from uuid import uuid4
 
 import pytest
 from plane import Opened, Plane, problems, program, run_program, send
@@ -302,6 +303,22 @@ def test_a_command_that_crashed_is_claimed_alone_and_reported_until_it_ends(plan
     assert problems(device) == {f"command {crashing.delivery} in apollo": "handler_died"}
     plane.make_due()
     assert (device.receive(print).handled, problems(device)) == (1, {})
+
+
+@pytest.mark.usefixtures("unordered")
+def test_an_old_crash_leaves_the_status_although_every_claim_is_full(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a crash limits claims to one command, so under steady traffic no claim had room."""
+    monkeypatch.setattr("postseal.device.receiving.receive.MAX_CLAIMS", 1)
+    device._home.conditions.report(f"command {uuid4()} in apollo", "handler_died", "a process ended", attempt=1)
+    device._home.conditions.report(f"failed command {uuid4()} in apollo", "handler_failed", "it failed")
+    plane.deliver("sensor", 2)
+    for age_s, codes in ((3_600, {"handler_died", "handler_failed"}), (3 * 3_600, set())):
+        for file in home.glob("condition.*command*"):
+            os.utime(file, (time.time() - age_s,) * 2)
+        assert device._workers.receiver.receive(print, wait_s=0, stop=threading.Event(), upload=Mock()).handled == 1
+        assert set(problems(device).values()) == codes
 
 
 def test_a_command_that_crashed_runs_after_the_others_are_settled_and_their_results_are_uploaded(

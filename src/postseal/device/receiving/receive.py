@@ -413,14 +413,14 @@ class Receiver:
             self._conditions.clear("receiver")
             self._conditions.expire("claiming", claim.lease_s)  # Until then, an abandoned lease may hide a command.
             self.delay.on_claim(has_short_polls=call.has_threads and uptime_s() < self._claims.short_polls_until_s)
-        if self._claims.had_room(claim):
-            self._forget_ended(claim, skipped)
+        self._forget_ended(claim, skipped)
         return claim
 
     def _forget_ended(self, claim: Claim, skipped: set[str]) -> None:
         """Forget the problems of commands that the claim would have repeated if they had not ended."""
         unchecked = skipped | {*claim.disabled, *(item.project for item in claim.items if item.attempt > 1)}
-        unsettled_s = self._claims.lease_s + LEASE_MARGIN_S
+        # A full claim may have left out a due command. But under steady traffic, every claim may be full.
+        unsettled_s = self._claims.lease_s + LEASE_MARGIN_S if self._claims.had_room(claim) else RETRY_OVERDUE_S
         self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
         self._failures.expire(unchecked, unsettled_s, self._settlements.unconfirmed)
 
