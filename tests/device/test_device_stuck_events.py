@@ -384,6 +384,16 @@ def test_an_unwritable_outbox_resends_an_event_whose_kind_was_added(
     assert device.status().conditions == []
 
 
+@pytest.mark.parametrize(("cause", "advice"), [("kind", "add the event's kind"), ("proxy", "Raise its limit")])
+def test_the_advice_for_an_open_gap_names_its_own_cause(plane: Plane, device: Device, cause: str, advice: str):
+    """Regression: it named only the disk, although the gap can close while the outbox stays unwritable."""
+    device.send_all([Event("acme.later", {"text": "x" * 20_000}), Event("heartbeat", beat(2))])
+    with through(device, plane, refusing(20_000 if cause == "proxy" else 100_000, answer("413 X", PAGE))):
+        error = device._workers.syncer._send_unrecorded(OutboxFull("it is full", "Free it."), 0, threading.Event())
+    [gap] = [each for each in device.status().conditions if each.code == "gap_open"]
+    assert [(each.advice.count(advice), each.advice.count("Free it.")) for each in (gap, error)] == [(1, 1)] * 2
+
+
 def test_an_unwritable_outbox_closes_a_gap_before_a_permanent_one(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

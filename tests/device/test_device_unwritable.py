@@ -229,7 +229,7 @@ def test_a_gap_that_a_full_disk_keeps_open_is_reported(
                     device.sync()
             assert caplog.text.count(cause) == 1
             [gap] = [str(each) for each in device.status().conditions if each.code == "gap_open"]
-            assert all(part in gap for part in ("no later events", "was full", "Free some space"))
+            assert all(part in gap for part in ("no later events", "was full", "See the log", "Free some space"))
             (disk / "others").unlink()
             [gap] = [str(each) for each in device.status().conditions if each.code == "gap_open"]
             assert all(part in gap for part in ("no later events", "was full", "has room again"))

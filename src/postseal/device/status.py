@@ -188,6 +188,9 @@ def _correct_advice(condition: Condition, home: Home, *, has_room: bool) -> Cond
     if has_room and condition.advice in (SPACE_ADVICE, INODE_ADVICE):
         text = WAITING if condition.subject == "results" else condition.text
         return msgspec.structs.replace(condition, text=text, advice=ROOM_ADVICE)
+    if has_room and condition.code == "gap_open":  # The advice for the gap's own cause still applies.
+        advice = condition.advice.replace(SPACE_ADVICE, ROOM_ADVICE).replace(INODE_ADVICE, ROOM_ADVICE)
+        condition = msgspec.structs.replace(condition, advice=advice)
     if condition.pid and not system.is_running(condition.pid):
         retries = NEXT_RUN_RETRIES
         if (age_s := int(home.conditions.read_age_s(condition.subject))) > RECENT_S:

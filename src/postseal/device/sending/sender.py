@@ -255,8 +255,9 @@ class Sender:
         self._is_refused = False  # The last reconciliation found no access to the project, or a sequence conflict.
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
         self._unlogged_rejections, self._rejections_logged_s = 0, -math.inf
-        self.gap_cause = ""  # Why the service has a gap, which an unwritable outbox cannot fill.
-        self._final_refusal = ""  # The first refusal that resending cannot change. It may leave no gap to find.
+        self.gap_cause: DeviceError | None = None  # Why the service has a gap, which an unwritable outbox cannot fill.
+        # The first refusal that resending cannot change. It may leave no gap to find.
+        self._final_refusal: DeviceError | None = None
         self._gap_backoff, self._gap_retry_s = Backoff(), 0.0
         self.unrecorded_error: Unreachable | None = None  # Why the upload from an unwritable outbox failed.
 
@@ -382,7 +383,7 @@ class Sender:
 
     def forget_unrecorded(self) -> None:
         """Forget the upload from an unwritable outbox. A later one starts again with the oldest pending event."""
-        self._unrecorded, self.gap_cause, self._final_refusal = 0, "", ""
+        self._unrecorded, self.gap_cause, self._final_refusal = 0, None, None
         self._gap_backoff, self._gap_retry_s = Backoff(), 0.0
 
     def send_unrecorded(self, job: Job, retry_for_s: float) -> None:
@@ -430,7 +431,7 @@ class Sender:
     def _note_loss(self, stream: Stream, remote: RemoteStream | None) -> None:
         """Report acknowledged events that the service lacks. Only a writable outbox can queue them again."""
         if remote and remote.is_behind(stream):
-            self.gap_cause = "the service has lost events"
+            self.gap_cause = DeviceError("the service has lost events", "Only a writable outbox can resend them.")
 
     def _confirm_held(self, job: Job, remote: RemoteStream | None) -> RemoteStream | None:
         """Return the service's stream if an earlier process has sent pending events, which can then be skipped.
@@ -470,7 +471,7 @@ class Sender:
                 return reason
             if skipped:  # The batch was out of order, so the events between `skipped` and the batch must still go.
                 pause = batcher.paused.get(skipped.number)
-                cause = pause.error.problem if pause else f"sequence {skipped.sequence} is not acknowledged"
+                cause = pause.error if pause else DeviceError(f"sequence {skipped.sequence} is not acknowledged")
                 self._unrecorded, self.gap_cause = skipped.sequence, self.gap_cause or cause
                 continue
             if any(not (each.outcome or _leaves_gap(each)) for each in result[0]):
@@ -775,8 +776,11 @@ def _leaves_gap(verdict: Verdict) -> bool:
     return not verdict.outcome and (verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable)
 
 
-def _describe_refusal(event: PendingEvent, verdict: Verdict) -> str:
-    return f"the service refused sequence {event.sequence} ({verdict.reason})"
+def _describe_refusal(event: PendingEvent, verdict: Verdict) -> DeviceError:
+    advice = "Only a writable outbox can reject this event and close its gap."
+    if verdict.reason == Reason.KIND_UNKNOWN:
+        advice = "Ask an operator to add the event's kind, which closes the gap. A writable outbox also closes it."
+    return DeviceError(f"the service refused sequence {event.sequence} ({verdict.reason})", advice)
 
 
 def _deferred() -> Unreachable:

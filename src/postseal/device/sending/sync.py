@@ -84,6 +84,11 @@ def _check_hangs(jobs: dict[Sender, Job]) -> None:
             raise error
 
 
+def _join_advice(parts: list[str]) -> str:
+    """Join the parts, so that each sentence appears once."""
+    return " ".join(dict.fromkeys(re.split(r"(?<=\.) ", " ".join(filter(None, parts)))))
+
+
 @dataclass(slots=True)
 class Follower:
     """Watches a sync's unsent work while another sync has the lock. Sets `stop` once that sync has done the work."""
@@ -237,9 +242,11 @@ class Syncer:
                 sender.unrecorded_error = None
         if report.acknowledged:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
-        if gaps := [f"{each.project}: {each.gap_cause}" for each in self._senders.values() if each.gap_cause]:
-            text = f"{name_projects(gaps)}. Readers get no later events, possibly until the outbox is writable"
-            conditions.report("closing gaps", "gap_open", text, error.advice)
+        if gaps := {each.project: each.gap_cause for each in self._senders.values() if each.gap_cause}:
+            causes = name_projects([f"{project}: {cause.problem}" for project, cause in gaps.items()])
+            text = f"{causes}. Readers get no later events, possibly until the outbox is writable"
+            advice = _join_advice([*(cause.advice for cause in gaps.values()), advice])
+            conditions.report("closing gaps", "gap_open", text, advice)
             problem = f"{problem}. {text}"
         elif had_gap:
             conditions.clear("closing gaps")
@@ -248,7 +255,7 @@ class Syncer:
         elif not stop.is_set():
             conditions.report_error("uploading", other)
             problem = f"{problem}. Uploading also fails: {other.problem}"
-            advice = other.advice if advice in other.advice else f"{advice} {other.advice}"
+            advice = _join_advice([advice, other.advice])
         return type(error)(problem, advice, code=error.code) if problem != error.problem else error
 
     def flush(self) -> None:
@@ -400,8 +407,7 @@ class Syncer:
         for project in sorted(errors):
             projects.setdefault(errors[project].problem, []).append(project)
         problem = "; ".join(f"{name_projects(names)}: {text}" for text, names in projects.items())
-        advice = " ".join(sorted({error.advice for error in errors.values()}))
-        advice = " ".join(dict.fromkeys(re.split(r"(?<=\.) ", advice)))  # Each sentence appears once.
+        advice = _join_advice(sorted({error.advice for error in errors.values()}))
         retry_after_s = max(error.retry_after_s or 0 for error in errors.values()) or None
         return Unreachable(problem, retry_after_s, advice, code=first.code)
 

@@ -156,6 +156,7 @@ class Conditions:
         advice = SPACE_ADVICE
         if (code := SPARSE_CODES[len(raw) - 1]) == "gap_open":
             text = f"A gap stayed open while the disk under {self._folder} was full. Readers get no later events"
+            advice = f"See the log for the gap's cause and its remedy. {advice}"
         elif code != "disk_full":
             text = f"{subject}: {code}. The disk under {self._folder} was full, so the details appear only in the log"
             advice = "Follow the advice in the log. Or free some space, and the next failure shows its advice here."
