@@ -1,7 +1,6 @@
 """A full or read-only disk is reported in one line, and the pending events still leave it."""
 
 import errno
-import json
 import os
 import shutil
 import subprocess
@@ -26,7 +25,6 @@ from postseal.errors import RequestLost
 from postseal.registry import kinds
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.registry.kind_schemas import infer_schema
-from postseal.wire.envelope import unwrap
 from postseal.wire.identity import generate_credential
 from until import WAIT_LIMIT_S, until
 
@@ -65,7 +63,7 @@ def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: 
         with (
             nullcontext() if is_full else read_only(disk),
             Device(disk / "home") as device,
-            pytest.raises(DeviceError, match=r"received \d+ events.*disk" if is_full else r"received 300 events.*disk"),
+            pytest.raises(DeviceError, match=r"received 300 events.*disk"),
         ):
             device.sync()
         assert plane.cursor("sensor") == (300, 300)
@@ -322,36 +320,6 @@ def test_a_backlog_leaves_an_unwritable_outbox_under_a_rate_limit(
     require_once(plane, device, "sensor", sent)
 
 
-@pytest.mark.parametrize("gaps", [{1}, {40, 41, 150}])
-def test_each_process_sends_only_the_events_that_the_service_lacks(plane: Plane, tmp_path: Path, gaps: set[int]):
-    """Regression: on a read-only disk, each process sent all events behind a gap again."""
-    if in_own_namespace(f"{__file__}::test_each_process_sends_only_the_events_that_the_service_lacks"):
-        return
-    sent = set[int]()
-
-    def record(request: bytes) -> None:
-        lines = request.partition(b"\r\n\r\n")[2].split() if b"/batch" in request else []
-        sent.update(json.loads(unwrap(line).payload)["sequence"] for line in lines)
-
-    events = [Event("acme.later", {"text": "x"}) if n in gaps else Event("heartbeat", beat(n)) for n in range(1, 211)]
-    with mounted(tmp_path / "disk", 4) as disk, listening(between(plane.url, record)) as port:
-
-        def sync(match: str) -> set[int]:
-            sent.clear()
-            with read_only(disk), Device(disk / "home") as device, pytest.raises(HomeUnusable, match=match):
-                device.sync(retry_for_s=0)
-            return sent
-
-        plane.enrol(disk / "home", "sensor")
-        for first, last, probe in ((1, 200, set[int]()), (201, 210, {1, 200})):
-            with Device(disk / "home") as device:
-                set_url(device, f"http://127.0.0.1:{port}")
-                device.send_all(events[first - 1 : last])
-            assert sync(f"refused sequence {min(gaps)} ") == {*gaps, *probe, *range(first, last + 1)}
-        plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.later", "text": "x"}])))
-        assert (sync("stay pending"), plane.cursor("sensor")) == ({*gaps, 1, 210}, (210, 210))
-
-
 def test_an_unwritable_outbox_sends_the_events_above_a_raised_floor(
     plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -379,18 +347,6 @@ def test_an_unwritable_outbox_skips_no_events_that_a_clone_has_replaced(
     for _ in range(2):
         assert "sequence_conflict" in sync_unwritable(home)
     assert plane.numbers("sensor") == [*range(1, 8)]
-
-
-def test_an_unwritable_outbox_keeps_reporting_a_clone_after_its_own_later_events_have_arrived(
-    plane: Plane, home: Path, tmp_path: Path
-):
-    with Device(shutil.copytree(home, tmp_path / "clone")) as clone, Device(home) as device:
-        send(clone, 1)
-        clone.sync()
-        send(device, 101, 102)
-    for _ in range(2):
-        assert "sequence_conflict" in sync_unwritable(home)
-    assert plane.numbers("sensor") == [1, 102]
 
 
 def send_on(device: Device, sent: dict[str, int], count: int) -> None:

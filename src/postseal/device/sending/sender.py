@@ -51,17 +51,7 @@ from postseal.device.storage.home import Home
 from postseal.device.storage.repair import EVENTS_LOST, record_gaps
 from postseal.device.storage.store import Store, retry_repaired
 from postseal.device.system import start_timer, thread_state
-from postseal.errors import (
-    RETRIES,
-    DeviceError,
-    HomeUnusable,
-    OutboxFull,
-    Outcome,
-    Reason,
-    Refused,
-    RequestLost,
-    Unreachable,
-)
+from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.rules.sending import RefusalAction
 from postseal.wire.envelope import unwrap
 
@@ -169,10 +159,6 @@ class RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
     def is_behind(self, stream: Stream) -> bool:
         """Whether the service lacks events that it has acknowledged to this device."""
         return self.contiguous_through < stream.contiguous or self.highest < stream.highest
-
-    def find_gap(self, sequence: int) -> int:
-        """Return the first sequence from this one on that the service lacks."""
-        return max(sequence, next((gap.first for gap in self.missing if gap.last >= sequence), self.highest + 1))
 
 
 class _Step(Enum):
@@ -412,7 +398,7 @@ class Sender:
                 with suppress(DeviceError):  # No event waits for this request.
                     self._note_loss(stream, fetch_stream(job.http, self._store, self.project))
             return
-        reason, remote = stream.blocked, None
+        reason = stream.blocked
         if not (reason or self.is_reconciled):
             self._note_loss(stream, remote := fetch_stream(job.http, self._store, self.project))
             if remote is None:
@@ -421,10 +407,9 @@ class Sender:
                 reason = Reason.SEQUENCE_CONFLICT
             elif remote.highest >= stream.next:
                 return  # An operator has raised the replay floor, so the events need new sequences.
-        held = None if reason else self._confirm_held(job, remote)
-        reason = reason or self._post_unrecorded(job, held)
+        reason = reason or self._post_unrecorded(job)
         if reason == Reason.KEY_UNKNOWN and not stream.blocked and job.renewer.replace_refused_key(reason, job.stop):
-            reason = self._post_unrecorded(job, held)
+            reason = self._post_unrecorded(job)
         if reason:
             raise DeviceError(*explain_blocked(self.project, reason), code=reason)
 
@@ -433,36 +418,21 @@ class Sender:
         if remote and remote.is_behind(stream):
             self.gap_cause = DeviceError("the service has lost events", "Only a writable outbox can resend them.")
 
-    def _confirm_held(self, job: Job, remote: RemoteStream | None) -> RemoteStream | None:
-        """Return the service's stream if an earlier process has sent pending events, which can then be skipped.
+    def _post_unrecorded(self, job: Job) -> str | None:
+        """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`.
 
-        The first and the last of these events must be duplicates. A clone's event would conflict.
+        An earlier process may have sent many of the events, so this skips to the service's cursor. It first sends the
+        event at that cursor alone, and skips only if the service acknowledges it. A clone's event would conflict.
         """
-        with suppress(RequestLost, Unrepairable):  # The events that the service lacks may still get through.
-            remote, first = remote or fetch_stream(job.http, self._store, self.project), self._find_unsent()
-            if remote and first and remote.highest >= first.sequence and (last := self._load_sequence(remote.highest)):
-                is_first_held = first.sequence < min(remote.highest, remote.find_gap(first.sequence))
-                for events in (probes := [last, [first]] if is_first_held else [last]):
-                    [verdict], _ = post_batch(job.http, events, self.batcher.upload_s(events))
-                    if verdict.outcome != Outcome.DUPLICATE:
-                        return None
-                job.report.acknowledged += len(probes)
-                return remote
-        return None
-
-    def _next_unrecorded(self, held: RemoteStream | None) -> list[PendingEvent]:
-        """Return the next batch, without the events that the service's stream `held` has."""
-        while held and (first := self._find_unsent()) and (end := held.find_gap(first.sequence)) > first.sequence:
-            self._unrecorded = end - 1
-        events = self.batcher.next(self._unrecorded)
-        # After a loss, the batcher may choose any event to test the link.
-        return [each for each in events if not held or held.find_gap(each.sequence) == each.sequence] or events
-
-    def _post_unrecorded(self, job: Job, held: RemoteStream | None) -> str | None:
-        """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`."""
-        batcher = self.batcher
-        while not job.stop.is_set() and (events := self._next_unrecorded(held)):
-            skipped, result = self._find_unsent(other_than=events[0].number), self._deliver(job, events)
+        batcher, last_held = self.batcher, list[PendingEvent]()
+        while not job.stop.is_set() and (events := last_held or batcher.next(self._unrecorded)):
+            skipped, result = None if last_held else self._find_skipped(events[0]), None
+            if last_held:
+                with suppress(RequestLost):  # This loss leaves no gap, so the batcher must not suspect the event.
+                    result = self._post(job, last_held)
+            else:
+                result = self._deliver(job, events)
+            is_probe, last_held = bool(last_held), []
             if not result:
                 if batcher.failure and job.idle_s > TIMEOUTS_S:
                     break
@@ -478,18 +448,22 @@ class Sender:
                 batcher.size.max_bytes = SMALLEST_BATCH_BYTES  # Each later attempt may get the same refusal.
                 raise _deferred()
             acknowledged = sum(bool(each.outcome) for each in result[0])
+            if not acknowledged and is_probe:  # The refusal has set `gap_cause`, so no further probe follows.
+                continue
             if not acknowledged and any(each.reason == Reason.SEQUENCE_CONFLICT for each in result[0]):
                 batcher.size.max_bytes = SMALLEST_BATCH_BYTES
                 return None
             job.report.acknowledged += acknowledged
             self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
+            if not self.gap_cause and (held := result[0][-1].contiguous_through) > self._unrecorded:
+                last_held = self._load_sequence(held)
         if error := batcher.failure or next((pause.error for pause in batcher.paused.values()), None):
             raise error
         return None
 
-    def _find_unsent(self, other_than: int = 0) -> PendingEvent | None:
-        """Return the next unsent event, unless it has the number `other_than`."""
-        numbers = self._outbox.pending_sizes(self.project, 1, self._unrecorded).keys() - {other_than}
+    def _find_skipped(self, first: PendingEvent) -> PendingEvent | None:
+        """Return the next unsent event, unless the batch begins with it."""
+        numbers = self._outbox.pending_sizes(self.project, 1, self._unrecorded).keys() - {first.number}
         return next(iter(self._outbox.load([*numbers])), None)
 
     def _load_sequence(self, sequence: int) -> list[PendingEvent]:
