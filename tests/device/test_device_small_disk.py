@@ -291,7 +291,9 @@ def test_no_repair_strands_readable_events_by_underestimating_its_copy(
     if in_own_namespace(f"{__file__}::{request.node.name}"):
         return
     plane = plane.with_tenant(PROJECT, "zeus")
-    event = Event(SMALL.kind, {"text": "x" * (1_800 if cause == "half-empty pages" else 1)}, project=PROJECT)
+    event = Event(SMALL.kind, {"text": "x" * 1_800}, project=PROJECT)
+    small = replace(event, data={"text": "x"})
+    event = event if cause in ("half-empty pages", "damaged index") else small
     keys = [f"{n:0128}" if cause == "long keys" else None for n in range(1_000)]
     with mounted(tmp_path / "disk", 9) as disk, patch("postseal.device.storage.repair.READ_RETRY_S", 0.0):
         plane.enrol(home := disk / "home", "sensor", PROJECT, "zeus")
@@ -299,7 +301,7 @@ def test_no_repair_strands_readable_events_by_underestimating_its_copy(
         with Device(home) as device, patch("postseal.device.storage.space.DiskSpace.measure_copy", return_value=0):
             for first in range(0, len(keys), 100):
                 device.send_all([replace(event, idempotency_key=key) for key in keys[first : first + 100]])
-            device.send_all([replace(event, project="zeus")] * 5)
+            device.send_all([replace(small, project="zeus")] * 5)
             with device._store.transaction() as database:
                 insert = "INSERT INTO received VALUES (?1, 'apollo', ?1, randomblob(32), randomblob(32), 0)"
                 database.executemany(insert, zip(range(5_000 if cause == "records of commands" else 0)))

@@ -338,12 +338,13 @@ def has_unsent_beyond(database: sqlite3.Connection, room_bytes: float) -> bool:
     with suppress(sqlite3.DatabaseError):
         select = "SELECT ifnull((SELECT max(id) FROM received) - (SELECT min(id) FROM received), 0)"
         room_bytes -= database.execute(select).fetchone()[0] * RECEIVED_BYTES
-    numbers, select = list[int](), "SELECT id FROM events WHERE state = 'pending' AND project = ?"
+    numbers, select = set[int](), "SELECT id FROM events WHERE state = 'pending' AND project = ?"
     for project in database.execute("SELECT project FROM streams").fetchall():
         with suppress(sqlite3.DatabaseError):  # A damaged index must not hide the other projects.
-            numbers += (number for [number] in database.execute(select, project))
-    with suppress(sqlite3.DatabaseError):
-        numbers += (number for [number] in database.execute("SELECT id FROM events WHERE state = 'rejected'"))
+            numbers.update(number for [number] in database.execute(select, project))
+    with suppress(sqlite3.DatabaseError):  # The table has the rejected events, and those behind a damaged index.
+        select = "SELECT id FROM events NOT INDEXED WHERE state <> 'acknowledged'"
+        numbers.update(number for [number] in database.execute(select))
     measure = """
         SELECT total(length(payload)), total(length(project)), total(length(idempotency_key))
         FROM events WHERE id = ?"""
