@@ -320,6 +320,37 @@ def test_a_backlog_leaves_an_unwritable_outbox_under_a_rate_limit(
     require_once(plane, device, "sensor", sent)
 
 
+@pytest.mark.parametrize("sign", ["outage", "next event"])
+def test_an_unwritable_outbox_resends_events_that_a_restore_has_lost(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, sign: str
+):
+    """The process remembered them as sent, so readers waited at a gap that no status showed."""
+    responses: list[bytes] = []
+
+    def sync() -> None:
+        with pytest.raises(DeviceError):
+            device.sync(retry_for_s=0)
+
+    monkeypatch.setattr("postseal.device.sending.batches.BATCH_EVENTS", 2)
+    monkeypatch.setattr("postseal.device.network.http.Backoff.pause_s", lambda *_: 0.0)
+    send(device, *range(1, 11))
+    monkeypatch.setattr(device.outbox, "settle", Mock(side_effect=HomeUnusable("the disk is read-only")))
+    with listening(between(plane.url, lambda _: next(iter(responses), None))) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        sync()
+        for table in ("payloads", "identities", "feed_ranges"):
+            plane.query(f"DELETE FROM {table} WHERE tenant = %s")  # noqa: S608
+        plane.query("UPDATE streams SET contiguous = 0, highest = 0, above = '' WHERE tenant = %s")
+        if sign == "outage":
+            responses.append(answer("502 Bad Gateway", b"<html>"))
+            sync()
+            responses.clear()
+        else:
+            send(device, 11)
+        sync()
+    assert plane.numbers("sensor") == [*range(1, 11 if sign == "outage" else 12)]
+
+
 def test_an_unwritable_outbox_sends_the_events_above_a_raised_floor(
     plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch
 ):

@@ -70,6 +70,7 @@ EVENTS_CLOSED: Final = (
     "this device cannot resend %d events at or below the replay floor. The service may have lost them."
     " Look for them in the feed"
 )
+LOST_EVENTS: Final = "the service has lost events"
 BLOCKED: Final = {
     "sequence_conflict": (
         (
@@ -416,7 +417,7 @@ class Sender:
     def _note_loss(self, stream: Stream, remote: RemoteStream | None) -> None:
         """Report acknowledged events that the service lacks. Only a writable outbox can queue them again."""
         if remote and remote.is_behind(stream):
-            self.gap_cause = DeviceError("the service has lost events", "Only a writable outbox can resend them.")
+            self.gap_cause = DeviceError(LOST_EVENTS, "Only a writable outbox can resend them.")
 
     def _post_unrecorded(self, job: Job) -> str | None:
         """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`.
@@ -453,6 +454,8 @@ class Sender:
             if not acknowledged and any(each.reason == Reason.SEQUENCE_CONFLICT for each in result[0]):
                 batcher.size.max_bytes = SMALLEST_BATCH_BYTES
                 return None
+            if not self.gap_cause and result[0][-1].contiguous_through < self._unrecorded:
+                self.gap_cause = DeviceError(LOST_EVENTS)  # `_resend_skipped` then sends them again.
             job.report.acknowledged += acknowledged
             self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
             if not self.gap_cause and (held := result[0][-1].contiguous_through) > self._unrecorded:
@@ -754,6 +757,8 @@ def _describe_refusal(event: PendingEvent, verdict: Verdict) -> DeviceError:
     advice = "Only a writable outbox can reject this event and close its gap."
     if verdict.reason == Reason.KIND_UNKNOWN:
         advice = "Ask an operator to add the event's kind, which closes the gap. A writable outbox also closes it."
+    elif verdict.reason == Reason.SEQUENCE_CONFLICT:
+        advice = f"The device may have been cloned or restored. {BLOCKED[Reason.SEQUENCE_CONFLICT][1]}"
     return DeviceError(f"the service refused sequence {event.sequence} ({verdict.reason})", advice)
 
 

@@ -194,8 +194,7 @@ class Syncer:
                     self._run_jobs(send, report, stop, on_round)
                     self._record(report)
                     for sender in self._senders.values():
-                        if not sender.error:  # In an outage, the sync has written nothing.
-                            sender.forget_unrecorded()
+                        sender.forget_unrecorded()  # Also in an outage, which may end with a restored service.
                     for subject in ("closing gaps", "uploading"):
                         self._home.conditions.clear(subject)
                     if error := self._find_error():
