@@ -265,14 +265,16 @@ class PullQueue:
                 self._destinations.put(key, destinations, weight=1 + len(caller.projects) // 4)
         return destinations
 
-    async def find_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[Lease, float]]:
-        """Return the device's running leases with this token and their remaining seconds, except answered commands."""
+    async def find_leases(
+        self, caller: VerifiedIdentity, token: UUID, *, with_answered: bool = False
+    ) -> list[tuple[Lease, float]]:
+        """Return the device's running leases with this token, and their remaining seconds."""
         parameters = await self._select_leases(caller, token)
 
         async def read(connection: Connection) -> list[tuple[Lease, float]]:
             rows = await (await execute_indexed(connection, FIND_LEASES, parameters)).fetchall()
             found = [(lease, row[-1]) for row in rows if (lease := Lease(*row[:-1])).destination == caller.device]
-            answered = await find_answered(connection, [lease for lease, _ in found])
+            answered = () if with_answered else await find_answered(connection, [lease for lease, _ in found])
             return [(lease, remaining_s) for lease, remaining_s in found if lease.delivery not in answered]
 
         return await self._database.transact(read, tenant=caller.tenant)

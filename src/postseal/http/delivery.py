@@ -610,7 +610,7 @@ class PullEndpoints:
             )
         if token and claim.release:
             await self._queue.renew_leases(caller, token)  # A lease that has run out would not be found.
-            leases = [lease for lease, _ in await self._queue.find_leases(caller, token)]
+            leases = [lease for lease, _ in await self._queue.find_leases(caller, token, with_answered=True)]
             self._authenticator.charge_caller(caller, sum(len(each.payload) for each in leases) // BYTES_PER_PERMIT)
             await self._queue.release(caller.tenant, [lease for lease in leases if lease.project not in skip])
             return ClaimedDeliveries([], self._lease_s, destinations.disabled)
