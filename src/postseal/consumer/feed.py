@@ -282,7 +282,7 @@ class _Reader:
         try:
             self._save_cursor(self._transport, retries=False)
         except Unavailable as error:
-            self._next_ack_s = time.monotonic() + max(ACK_RETRY_S, upkeep_pause_s(started_s))
+            self._next_ack_s = time.monotonic() + max(ACK_RETRY_S, upkeep_pause_s(started_s), error.retry_after_s)
             if not self._transport.closed.is_set():
                 log.warning("postseal: the cursor is not saved yet, and reading continues: %s", error)
 
