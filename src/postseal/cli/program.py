@@ -88,8 +88,8 @@ class _Command(TyperCommand):
         options = {name: each for each in self.get_params(ctx) if isinstance(each, TyperOption) for name in each.opts}
         if REMOTE_OPTIONS.isdisjoint(options) and not REMOTE_OPTIONS.isdisjoint(each.split("=")[0] for each in args):
             ctx.fail(
-                "This command does not work through the service, so it has no --url. "
-                "Run it without that option, on a machine with direct access to the database."
+                "This command has no --url, because it does not call the service. Run it without that option. "
+                "If it reads or changes stored data, it needs direct access to the database."
             )
         for word, following in pairwise(args):
             if word in options and not options[word].is_flag and following.partition("=")[0] in options:

@@ -1,7 +1,7 @@
 """Tells the service's responses from those of gateways, proxies and login pages, and decodes them.
 
 Only a response in the service's own format counts. A device does not trust the status, `Retry-After` or `Date` of any
-other. A gateway may have replaced the body of a refusal, so the status can justify another request. Only the
+other response. A gateway may have replaced the body of a refusal, so the status can justify another request. Only the
 service's response to that request changes anything.
 """
 
