@@ -582,9 +582,7 @@ def test_an_answered_command_is_left_out_of_a_claim_that_is_sent_twice(
         assert device.receive(echo).claimed == 0
 
 
-def test_a_result_that_names_another_command_does_not_settle_this_one(
-    plane: Plane, device: Device, commands: Commands
-):
+def test_a_result_that_names_another_command_does_not_settle_this_one(plane: Plane, device: Device, commands: Commands):
     command = send(commands)
     key = f"result:{plane.operate(show_delivery, TenantDelivery(command)).event_identity}"
     device.send("command-result", {"command": str(uuid4()), "status": "succeeded"}, idempotency_key=key)

@@ -338,7 +338,7 @@ class Batcher:
             problem = f"{error.problem}, and the event has {len(event.envelope):,} bytes"
             advice = (
                 f"{error.advice} Meanwhile, readers get none of the project's later events."
-                " If later events get through and the outbox is writable, the device rejects this event after about an hour."
+                " If later events get through, a device with a writable outbox rejects this event after about an hour."
             )
             self.failure = error = TooLarge(problem, advice=advice, code=error.code)
         else:

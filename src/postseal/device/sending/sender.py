@@ -454,8 +454,6 @@ class Sender:
             if not acknowledged and any(each.reason == Reason.SEQUENCE_CONFLICT for each in result[0]):
                 batcher.size.max_bytes = SMALLEST_BATCH_BYTES
                 return None
-            if not self.gap_cause and result[0][-1].contiguous_through < self._unrecorded:
-                self.gap_cause = DeviceError(LOST_EVENTS)  # `_resend_skipped` then sends them again.
             job.report.acknowledged += acknowledged
             self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
             if not self.gap_cause and (held := result[0][-1].contiguous_through) > self._unrecorded:
@@ -496,7 +494,7 @@ class Sender:
             self.gap_cause = self._final_refusal
 
     def _check_refusals(self, events: Sequence[PendingEvent], verdicts: list[Verdict]) -> str | None:
-        """Record the first refusal that leaves a gap. Return the reason if the service refuses the whole stream."""
+        """Record the first cause of a gap. Return the reason if the service refuses the whole stream."""
         for event, verdict in zip(events, verdicts, strict=True):
             # With a writable outbox, an event with an old key or a taken sequence could be signed again or renumbered.
             has_old_key = verdict.reason in KEY_PROBLEMS and event.keyid != read_identity(self._store).keyid
@@ -506,6 +504,8 @@ class Sender:
                 self.gap_cause = self.gap_cause or _describe_refusal(event, verdict)
                 if verdict.reason != Reason.KIND_UNKNOWN:
                     self._final_refusal = self._final_refusal or _describe_refusal(event, verdict)
+            elif verdict.outcome and verdict.contiguous_through < self._unrecorded:
+                self.gap_cause = self.gap_cause or DeviceError(LOST_EVENTS)  # `_resend_skipped` sends them again.
         return None
 
     def _reconcile(self, job: Job, stream: Stream) -> bool:
