@@ -8,6 +8,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from hashlib import sha256
 from http.client import HTTPConnection
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -529,13 +530,56 @@ def test_follow_waits_for_retry_after(
     sleep.assert_awaited_once_with(20)
 
 
-def test_only_a_read_is_repeated_after_a_gateways_short_retry_after(
+def test_follow_long_polls_at_the_head_of_the_feed(
+    cli: Cli, url: str, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Four polls a second used up a gateway's rate limit for other callers."""
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(shared_access, tenant, None, ["apollo"], "consumer").reveal())
+    waits: list[bool] = []
+
+    def end_third(request: bytes) -> bytes | None:
+        waits.append(b"wait=" in request)
+        return forward(url, request.replace(b"Authorization:", b"Other:")) if len(waits) > 2 else None
+
+    with proxy(url, end_third) as ending:
+        cli("feed", "tail", tenant, "apollo", "--follow", "--url", ending)
+    assert waits == [False, False, True]
+
+
+@pytest.mark.parametrize("line", ["device list {}", "delivery cancel {} apollo --all --yes"])
+def test_a_repeatable_request_outlasts_a_rate_limit_without_retry_after(
+    cli: Cli, url: str, tenant: str, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    """Without a burst, nginx refused the second request of each run."""
+    monkeypatch.setattr("postseal.device.network.http.Backoff.pause_s", lambda *_: 0.001)
+    answers = cycle([answer("503 X", b"<html>"), None])
+    with proxy(url, lambda _request: next(answers)) as limiting:
+        assert cli(*line.format(tenant).split(), "--url", limiting).code == 0
+
+
+def test_a_wait_for_a_result_respects_retry_after(cli: Cli, url: str, send: tuple[str, ...]) -> None:
+    polls: list[bytes] = []
+
+    def limit(request: bytes) -> bytes | None:
+        if request.startswith(b"POST"):
+            return None
+        polls.append(request)
+        return answer("429 X", b"<html>", "Retry-After: 20")
+
+    with proxy(url, limit) as limiting:
+        assert cli(*send, "--wait", "1", "--url", limiting).code
+    assert len(polls) <= 2
+
+
+def test_a_read_is_repeated_after_a_gateways_short_retry_after_but_not_every_write(
     cli: Cli, url: str, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("postseal.device.network.http.Backoff.pause_s", pause := Mock(return_value=0.001))
     answers = [answer("429 X", b"<html>", "Retry-After: 2")] * 2
     with proxy(url, lambda _request: answers.pop() if answers else None) as limiting:
-        assert "outcome is unknown" in cli("device", "retire", tenant, "d1", "--url", limiting).why
+        assert (
+            "outcome is unknown" in cli("device", "invite", tenant, "d9", "--project", "apollo", "--url", limiting).why
+        )
         monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(shared_access, tenant, None, ["apollo"], "consumer").reveal())
         assert cli("feed", "tail", tenant, "apollo", "--url", limiting).code == 0
     pause.assert_called_with(2)

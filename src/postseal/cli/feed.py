@@ -26,6 +26,7 @@ from postseal.wire.envelope import MAX_INTEGER, decode_json
 
 PAGE_ITEMS = 500
 POLL_S = 0.25
+LONG_POLL_S = 20
 LONGEST_RETRY_S = 8.0
 GAPS = COLUMNS + "WHERE tenant = %s AND project = %s AND above <> '' AND NOT retired ORDER BY producer LIMIT 10"
 
@@ -77,10 +78,15 @@ def tail(
         await database.transact(lambda connection: _report_gaps(connection, feed), tenant=tenant)
         await print_from(FeedReader(database, feed, Selection(device, kind)).read)
 
+    wait_s = 0
+
     async def read_remotely(position: int, check: str, limit: int) -> FeedPage:
+        nonlocal wait_s
         query = {"after": position, "check": check, "device": device, "kind": kind}
+        send = partial(service.send, "GET", "/events", FeedPage, query=query, is_repeatable=True)
         # On the event loop, a request that hangs would delay Ctrl-C.
-        page: FeedPage = await run_in_thread(lambda: service.send("GET", "/events", FeedPage, query=query, limit=limit))
+        page: FeedPage = await run_in_thread(lambda: send(limit=limit, wait_s=wait_s))
+        wait_s = LONG_POLL_S if follow and limit == PAGE_ITEMS and page.next == page.head else 0
         if (page.items[0].position - 1 if page.items else page.next) < position:
             fail(REPEATED_PAGE)
         return page
