@@ -373,6 +373,7 @@ def plain_rule(message: str) -> str:
         return f"expected {PATTERNS.get(pattern, 'a string of another form')}"
     if not rule.startswith("Expected "):
         return rule
+    rule = rule.replace("got `float`", "got a number with a decimal point or an exponent") if "`int" in rule else rule
     return re.sub(r"`([a-z |]+)`", lambda types: _plain_types(types[1]), f"e{rule[1:]}")
 
 

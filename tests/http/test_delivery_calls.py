@@ -684,6 +684,21 @@ def test_data_with_a_repeated_member_is_refused(publisher: Publisher, path: str,
     assert publisher.destination.highest() == 0
 
 
+@pytest.mark.parametrize("padding", [0, 100_000], ids=["small", "large"])
+def test_a_body_with_a_repeated_member_is_refused(publisher: Publisher, padding: int) -> None:
+    """The last value won, so this broadcast went to every device."""
+    body = json.dumps({"devices": "all", "kind": DATA["kind"], "data": DATA})
+    body = '{"devices":["d1"],' + " " * padding + body[1:]
+    answer = publisher.post("/v1/projects/apollo/broadcasts", body.encode(), idempotency_key="k")
+    assert (answer.reason, "repeats a member" in answer.document["detail"]) == ("request_invalid", True)
+
+
+def test_a_whole_number_with_a_decimal_point_gets_a_clear_error(publisher: Publisher) -> None:
+    body = {"destination": "orders", "kind": DATA["kind"], "data": DATA, "expiresInS": 60.0}
+    detail = publisher.post(DELIVERIES, json.dumps(body).encode(), idempotency_key="k").document["detail"]
+    assert detail == "expiresInS: expected a whole number, got a number with a decimal point or an exponent"
+
+
 def test_a_batch_refuses_only_the_deliveries_that_repeat_a_member(publisher: Publisher) -> None:
     repeats = {
         r'{"a":1,"a":1}': True,

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, reduce
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Generic, TypeVar, Union, cast, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -303,13 +303,24 @@ def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
     try:
         # Give a large body a cheap first pass. Otherwise msgspec would validate every item of a list that is too long,
         # and every occurrence of a repeated member.
-        if len(raw) > MAX_BODY_BYTES and isinstance(schema, msgspec.StructMeta):
-            raw = msgspec.json.encode(_outline_decoder(schema).decode(raw))
-        return decode_json(raw, schema)
+        if isinstance(schema, msgspec.StructMeta) and len(raw) > MAX_BODY_BYTES:
+            body = decode_json(msgspec.json.encode(_outline_decoder(schema).decode(raw)), schema)
+        else:
+            body = decode_json(raw, schema)
+        is_closed = isinstance(body, Struct) and body.__struct_config__.forbid_unknown_fields
+        has_repeat = is_closed and _repeats_member(raw)
     except msgspec.ValidationError as error:
         raise Refused(Reason.REQUEST_INVALID, broken_rule(error, schema, name)) from None
     except (ValueError, RecursionError):
         raise Refused(Reason.REQUEST_INVALID, f"{name} {INVALID_JSON}") from None
+    if has_repeat:
+        raise Refused(Reason.REQUEST_INVALID, f"{name} repeats a member: give each member once")
+    return cast("B", body)
+
+
+def _repeats_member(raw: bytes) -> bool:
+    """Whether the outermost object repeats a member. Each member has a colon, and the values are kept as they are."""
+    return raw.count(b":") > msgspec.json.encode(msgspec.json.decode(raw, type=dict[str, msgspec.Raw])).count(b":")
 
 
 def check_raw_data(raw: bytes, max_payload_bytes: int) -> None:
