@@ -283,7 +283,9 @@ def test_readable_events_leave_a_damaged_outbox_that_has_no_room_for_a_repair(
     assert plane.cursor("sensor") == (count, count)
 
 
-@pytest.mark.parametrize("cause", ["half-empty pages", "long keys", "records of commands", "damaged index"])
+@pytest.mark.parametrize(
+    "cause", ["half-empty pages", "long keys", "records of commands", "damaged index", "damaged order"]
+)
 def test_no_repair_strands_readable_events_by_underestimating_its_copy(
     plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, cause: str
 ):
@@ -305,12 +307,15 @@ def test_no_repair_strands_readable_events_by_underestimating_its_copy(
             with device._store.transaction() as database:
                 insert = "INSERT INTO received VALUES (?1, 'apollo', ?1, randomblob(32), randomblob(32), 0)"
                 database.executemany(insert, zip(range(5_000 if cause == "records of commands" else 0)))
-            [[root]] = device._store.query("SELECT rootpage FROM sqlite_master WHERE name = 'events_pending'")
+            index = "events_in_order" if cause == "damaged order" else "events_pending"
+            [[root]] = device._store.query("SELECT rootpage FROM sqlite_master WHERE name = ?", index)
         content = (file := home / "device.db").read_bytes()
         page = content.index(b'"sequence":1}') // 4_096 * 4_096
         if cause == "damaged index":  # The root's first cell begins with the number of the first leaf.
             cell = (root - 1) * 4_096 + int.from_bytes(content[(root - 1) * 4_096 + 12 :][:2])
             page = (int.from_bytes(content[cell : cell + 4]) - 1) * 4_096
+        elif cause == "damaged order":
+            page = (root - 1) * 4_096
         file.write_bytes(content[:page] + bytes(4_096) + content[page + 4_096 :])
         (disk / "others").write_bytes(bytes(shutil.disk_usage(disk).free - len(content) * 92 // 100))
         with Device(home) as device:

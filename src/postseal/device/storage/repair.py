@@ -278,9 +278,11 @@ def _decode_snapshot(raw: bytes) -> Snapshot | None:
 
 def is_next_plausible(database: sqlite3.Connection, saved: Row) -> bool:
     """Compare a stream with its snapshot and its events. One flipped bit could open a gap of millions of sequences."""
+    # The events are read only if necessary, because their index may be damaged.
     select = """
-        SELECT 1 FROM streams WHERE project = :project AND next - :lead > max(:next, highest, overtaken_below, (
-            SELECT coalesce(max(sequence), 0) FROM events WHERE project = :project AND state <> 'rejected'))"""
+        SELECT 1 FROM streams
+        WHERE project = :project AND CASE WHEN next - :lead > max(:next, highest, overtaken_below) THEN next - :lead > (
+            SELECT coalesce(max(sequence), 0) FROM events WHERE project = :project AND state <> 'rejected') END"""
     return database.execute(select, saved | {"lead": MAX_LEAD}).fetchone() is None
 
 
