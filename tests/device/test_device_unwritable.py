@@ -271,7 +271,7 @@ def test_a_restored_device_sends_nothing_while_its_outbox_is_unwritable(
 ):
     """The device skipped its stream check, and filled a gap of the original with another event."""
 
-    def refuse(*_: object) -> None:
+    def refuse(*_: object, **_options: object) -> None:
         raise HomeUnusable("the disk is read-only")
 
     send(device, 1)
@@ -320,7 +320,7 @@ def test_a_backlog_leaves_an_unwritable_outbox_under_a_rate_limit(
     require_once(plane, device, "sensor", sent)
 
 
-@pytest.mark.parametrize("sign", ["outage", "next event"])
+@pytest.mark.parametrize("sign", ["outage", "next event", "stream check"])
 def test_an_unwritable_outbox_resends_events_that_a_restore_has_lost(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, sign: str
 ):
@@ -345,10 +345,13 @@ def test_an_unwritable_outbox_resends_events_that_a_restore_has_lost(
             responses.append(answer("502 Bad Gateway", b"<html>"))
             sync()
             responses.clear()
-        else:
+        elif sign == "next event":
             send(device, 11)
+        else:  # A read-only disk fails the sync before its first request.
+            monkeypatch.setattr(device._home, "lock", Mock(side_effect=HomeUnusable("the disk is read-only")))
+            device._workers.syncer._senders["apollo"]._reconciled_inode = None
         sync()
-    assert plane.numbers("sensor") == [*range(1, 11 if sign == "outage" else 12)]
+    assert plane.numbers("sensor") == [*range(1, 12 if sign == "next event" else 11)]
 
 
 def test_an_unwritable_outbox_sends_the_events_above_a_raised_floor(
@@ -376,8 +379,48 @@ def test_an_unwritable_outbox_skips_no_events_that_a_clone_has_replaced(
         clone.sync()
         send(device, *range(101, 111))
     for _ in range(2):
-        assert "sequence_conflict" in sync_unwritable(home)
+        assert "it was cloned" in sync_unwritable(home)
     assert plane.numbers("sensor") == [*range(1, 8)]
+
+
+def test_an_unwritable_outbox_stops_at_a_clones_event(
+    plane: Plane, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """It went on if the same batch had a new event, and so took the sequences of the other copy."""
+    monkeypatch.setattr("postseal.device.sending.batches.BATCH_EVENTS", 2)
+    with Device(shutil.copytree(home, tmp_path / "clone")) as clone, Device(home) as device:
+        send(clone, 1)
+        clone.sync()
+        send(device, *range(101, 111))
+    for _ in range(2):
+        assert "it was cloned" in sync_unwritable(home)
+    assert plane.numbers("sensor") == [1, 102]
+
+
+def test_a_clone_takes_no_commands_even_if_it_cannot_store_the_conflict(
+    plane: Plane, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    with Device(shutil.copytree(home, tmp_path / "clone")) as clone, Device(home) as device:
+        send(clone, 1)
+        clone.sync()
+        plane.deliver("sensor")
+        with monkeypatch.context() as full:
+            full.setattr(device._store, "write", Mock(side_effect=OutboxFull("the disk is full")))
+            with suppress(DeviceError):
+                device.receive(handler := Mock(return_value=None))
+        assert not handler.called
+        device.outbox.resume_at("apollo", 2)  # As `init --recover` does.
+        plane.query("UPDATE queue SET due_at = now() WHERE tenant = %s")
+        assert device.receive(handler).handled == 1
+
+
+def test_a_new_process_clears_the_gap_that_it_has_closed(plane: Plane, home: Path):
+    with Device(home) as device:
+        device.send_all([Event("acme.later", {"text": "x"}), Event("heartbeat", beat(2))])
+    assert "Readers get no later events" in sync_unwritable(home)
+    plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.later", "text": "x"}])))
+    sync_unwritable(home)
+    assert "gap_open" not in [each.code for each in Device.inspect(home).conditions]
 
 
 def send_on(device: Device, sent: dict[str, int], count: int) -> None:

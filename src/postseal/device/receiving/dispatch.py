@@ -237,7 +237,7 @@ class Dispatcher:
 
         Their commands wait at the service, because another copy of the device may be able to answer them.
         """
-        conflicts = {each.project for each in self._outbox.streams() if each.blocked == Reason.SEQUENCE_CONFLICT}
+        conflicts = self._outbox.find_conflicts()
         for project in sorted(conflicts):  # A process that only receives runs no sync that would report them.
             problem, advice = explain_blocked(project, Reason.SEQUENCE_CONFLICT)
             self._conditions.report(f"project {project}", Reason.SEQUENCE_CONFLICT, problem, advice)

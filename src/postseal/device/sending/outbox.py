@@ -23,7 +23,7 @@ from postseal.device.storage.database import Damaged
 from postseal.device.storage.repair import PAGE
 from postseal.device.storage.space import COPY_RATIO, RESERVE_BYTES
 from postseal.device.storage.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Refused
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Reason, Refused
 from postseal.rules.sending import RefusalAction
 from postseal.sensitive import hides_locals
 from postseal.wire.envelope import KEYID, MAX_INTEGER, MAX_PAYLOAD_BYTES, wrap
@@ -132,6 +132,7 @@ class Outbox:
 
     def __init__(self, store: Store, keys: KeyStore, *, max_pending: int = MAX_PENDING) -> None:
         self._store, self._keys, self.max_pending = store, keys, max_pending
+        self._unstored_conflicts: dict[str, float] = {}  # The `if_behind` of each conflict that a full disk refused.
 
     def _run(
         self, begin: Callable[[], AbstractContextManager[sqlite3.Connection]], work: Callable[[EventWriter], T]
@@ -552,7 +553,25 @@ class Outbox:
         select = f"SELECT 1 FROM streams WHERE blocked IS NOT {value} AND {where}"  # noqa: S608 - a constant
         update = f"UPDATE streams SET blocked = {value} WHERE {where}"  # noqa: S608 - a constant
         if self._store.query(select, reason, project, if_behind):  # Every sync repeats this, and a write is slow.
+            if reason == Reason.SEQUENCE_CONFLICT and if_behind < math.inf:
+                self._unstored_conflicts[project] = if_behind
             self._store.write(update, reason, project, if_behind)
+        self._unstored_conflicts.pop(project, None)
+
+    def find_conflicts(self) -> set[str]:
+        """Return the projects with a sequence conflict, even if the disk has no room to record it."""
+        for project, if_behind in self._unstored_conflicts.copy().items():
+            with suppress(OutboxFull, HomeUnusable):
+                self.block(project, Reason.SEQUENCE_CONFLICT, if_behind=if_behind)
+        stored = {each.project for each in self.streams() if each.blocked == Reason.SEQUENCE_CONFLICT}
+        return stored.union(self._unstored_conflicts.copy())
+
+    def is_overtaken(self, event: PendingEvent) -> bool:
+        """Whether a conflict at the event's sequence is expected, and so does not reveal a clone."""
+        select = """
+            SELECT 1 FROM events e JOIN streams s USING (project)
+            WHERE e.id = ? AND (e.is_filler OR e.sequence < s.overtaken_below)"""
+        return bool(self._store.query(select, event.number))
 
     def resume_at(self, project: str, sequence: int, *, expects_conflicts: bool = False) -> None:
         """Continue at the service's next sequence. Pending events keep their bytes, so duplicates are recognised.

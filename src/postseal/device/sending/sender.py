@@ -17,6 +17,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from http import HTTPStatus
 from typing import Final
 
@@ -394,11 +395,13 @@ class Sender:
 
     def _attempt_unrecorded(self, job: Job) -> None:
         stream = self.batcher.read_stream()
-        if not self._outbox.pending_sizes(self.project, 1, self._unrecorded):
-            if stream.highest and not (stream.blocked or self.is_reconciled):
+        find_unsent = partial(self._outbox.pending_sizes, self.project, 1)
+        if not find_unsent(self._unrecorded):
+            if (stream.highest or self._unrecorded) and not (stream.blocked or self.is_reconciled):
                 with suppress(DeviceError):  # No event waits for this request.
                     self._note_loss(stream, fetch_stream(job.http, self._store, self.project))
-            return
+            if not find_unsent(self._unrecorded):
+                return
         reason = stream.blocked
         if not (reason or self.is_reconciled):
             self._note_loss(stream, remote := fetch_stream(job.http, self._store, self.project))
@@ -415,7 +418,9 @@ class Sender:
             raise DeviceError(*explain_blocked(self.project, reason), code=reason)
 
     def _note_loss(self, stream: Stream, remote: RemoteStream | None) -> None:
-        """Report acknowledged events that the service lacks. Only a writable outbox can queue them again."""
+        """Start the upload again if the service has lost pending events. Report the loss of acknowledged ones."""
+        if remote and remote.contiguous_through < self._unrecorded and not self.gap_cause:
+            self._unrecorded = 0
         if remote and remote.is_behind(stream):
             self.gap_cause = DeviceError(LOST_EVENTS, "Only a writable outbox can resend them.")
 
@@ -496,9 +501,10 @@ class Sender:
     def _check_refusals(self, events: Sequence[PendingEvent], verdicts: list[Verdict]) -> str | None:
         """Record the first cause of a gap. Return the reason if the service refuses the whole stream."""
         for event, verdict in zip(events, verdicts, strict=True):
-            # With a writable outbox, an event with an old key or a taken sequence could be signed again or renumbered.
+            # A writable outbox would sign an event with an old key again, and renumber an overtaken one.
             has_old_key = verdict.reason in KEY_PROBLEMS and event.keyid != read_identity(self._store).keyid
-            if verdict.reason in BLOCKED and verdict.reason != Reason.SEQUENCE_CONFLICT and not has_old_key:
+            is_overtaken = verdict.reason == Reason.SEQUENCE_CONFLICT and self._outbox.is_overtaken(event)
+            if verdict.reason in BLOCKED and not (has_old_key or is_overtaken):
                 return verdict.reason
             if _leaves_gap(verdict):
                 self.gap_cause = self.gap_cause or _describe_refusal(event, verdict)
@@ -528,7 +534,8 @@ class Sender:
         self.batcher.size.latency_s = job.http.latency_s
         self.is_retired = bool(remote and remote.retired)
         if remote is None or remote.highest > max(stream.next - 1, remote.replay_floor):
-            self._outbox.block(project, Reason.SEQUENCE_CONFLICT if remote else Reason.ROUTE_MISMATCH)
+            reason = Reason.SEQUENCE_CONFLICT if remote else Reason.ROUTE_MISMATCH
+            self._outbox.block(project, reason, if_behind=remote.highest if remote else math.inf)
             self._is_refused, self.check_error = True, None
             return False
         if remote.highest >= stream.next:
@@ -757,8 +764,6 @@ def _describe_refusal(event: PendingEvent, verdict: Verdict) -> DeviceError:
     advice = "Only a writable outbox can reject this event and close its gap."
     if verdict.reason == Reason.KIND_UNKNOWN:
         advice = "Ask an operator to add the event's kind, which closes the gap. A writable outbox also closes it."
-    elif verdict.reason == Reason.SEQUENCE_CONFLICT:
-        advice = f"The device may have been cloned or restored. {BLOCKED[Reason.SEQUENCE_CONFLICT][1]}"
     return DeviceError(f"the service refused sequence {event.sequence} ({verdict.reason})", advice)
 
 

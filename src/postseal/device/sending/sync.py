@@ -239,6 +239,7 @@ class Syncer:
             # The upload can fail on the same damaged page as the sync. The message must state that problem only once.
             if sender.unrecorded_error and sender.unrecorded_error.problem == error.problem:
                 sender.unrecorded_error = None
+        other = self._find_error(attrgetter("unrecorded_error"))
         if report.acknowledged:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
         if gaps := {each.project: each.gap_cause for each in self._senders.values() if each.gap_cause}:
@@ -247,9 +248,9 @@ class Syncer:
             advice = _join_advice([*(cause.advice for cause in gaps.values()), advice])
             conditions.report("closing gaps", "gap_open", text, advice)
             problem = f"{problem}. {text}"
-        elif had_gap:
+        elif had_gap or (report.acknowledged and not other):  # An earlier process may have reported a gap.
             conditions.clear("closing gaps")
-        if not (other := self._find_error(attrgetter("unrecorded_error"))):
+        if not other:
             conditions.clear("uploading")
         elif not stop.is_set():
             conditions.report_error("uploading", other)
