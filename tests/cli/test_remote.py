@@ -546,15 +546,30 @@ def test_follow_long_polls_at_the_head_of_the_feed(
     assert waits == [False, False, True]
 
 
-@pytest.mark.parametrize("line", ["device list {}", "delivery cancel {} apollo --all --yes"])
-def test_a_repeatable_request_outlasts_a_rate_limit_without_retry_after(
-    cli: Cli, url: str, tenant: str, monkeypatch: pytest.MonkeyPatch, line: str
+def test_a_read_outlasts_a_rate_limit_without_retry_after(
+    cli: Cli, url: str, tenant: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a burst, nginx refused the second request of each run."""
     monkeypatch.setattr("postseal.device.network.http.Backoff.pause_s", lambda *_: 0.001)
     answers = cycle([answer("503 X", b"<html>"), None])
     with proxy(url, lambda _request: next(answers)) as limiting:
-        assert cli(*line.format(tenant).split(), "--url", limiting).code == 0
+        assert cli("device", "list", tenant, "--url", limiting).code == 0
+
+
+@pytest.mark.parametrize("line", ["rejected-event retry {} --all", "delivery cancel {} apollo --all --yes"])
+def test_a_bulk_change_is_not_repeated_after_a_gateways_503(cli: Cli, url: str, tenant: str, line: str) -> None:
+    """A gateway also sends 503 after it has forwarded a request. A repeat sent a device two commands."""
+    posts: list[bytes] = []
+
+    def lose_response(request: bytes) -> bytes | None:
+        if not request.startswith(b"POST"):
+            return None
+        posts.append(forward(url, request))
+        return answer("503 X", b"<html>") if len(posts) == 1 else posts[-1]
+
+    with proxy(url, lose_response) as losing:
+        assert "outcome is unknown" in cli(*line.format(tenant).split(), "--url", losing).err
+    assert len(posts) == 1
 
 
 def test_a_wait_for_a_result_respects_retry_after(cli: Cli, url: str, send: tuple[str, ...]) -> None:
@@ -571,7 +586,7 @@ def test_a_wait_for_a_result_respects_retry_after(cli: Cli, url: str, send: tupl
     assert len(polls) <= 2
 
 
-def test_a_read_is_repeated_after_a_gateways_short_retry_after_but_not_every_write(
+def test_a_read_is_repeated_after_a_gateways_short_retry_after_but_a_write_is_not(
     cli: Cli, url: str, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("postseal.device.network.http.Backoff.pause_s", pause := Mock(return_value=0.001))

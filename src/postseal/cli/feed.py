@@ -83,7 +83,7 @@ def tail(
     async def read_remotely(position: int, check: str, limit: int) -> FeedPage:
         nonlocal wait_s
         query = {"after": position, "check": check, "device": device, "kind": kind}
-        send = partial(service.send, "GET", "/events", FeedPage, query=query, is_repeatable=True)
+        send = partial(service.send, "GET", "/events", FeedPage, query=query)
         # On the event loop, a request that hangs would delay Ctrl-C.
         page: FeedPage = await run_in_thread(lambda: send(limit=limit, wait_s=wait_s))
         wait_s = LONG_POLL_S if follow and limit == PAGE_ITEMS and page.next == page.head else 0

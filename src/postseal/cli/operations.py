@@ -511,7 +511,7 @@ class RemoteUnavailable(PostsealError):
 
 
 class RemoteService:
-    """A client of a service. It repeats a request only if that is safe. Unusable arguments end the command."""
+    """A client of a service. It repeats no request that may have taken effect. Unusable arguments end the command."""
 
     def __init__(self, url: str, credential_file: Path | None, tenant: str | None, project: str | None = None) -> None:
         from postseal.consumer.transport import Transport  # noqa: PLC0415 - local commands start faster without it
@@ -560,7 +560,6 @@ class RemoteService:
             if operation.method == "POST":
                 has_body = operation.fields.keys() - operation.path_fields
                 arguments = {"document": values if has_body else None, "if_unknown": if_unknown}
-            arguments["is_repeatable"] = operation.method == "GET" or operation.resumable
             work_s = 0 if operation.method == "GET" and operation.atomic else BULK_WORK_S
             pager.add(self.send(operation.method, path, operation.result_type, if_fenced, work_s=work_s, **arguments))
             for warning in self._transport.warnings:

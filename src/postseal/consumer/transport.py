@@ -163,7 +163,6 @@ class Transport:
         wait_s: int = 0,
         work_s: int = 0,
         retries: bool = True,
-        is_repeatable: bool = False,
         if_unknown: str = "",
     ) -> T:
         """Send a request, and decode the response. `path` is relative to the project, if there is one.
@@ -172,7 +171,7 @@ class Transport:
         of a long poll. Both shrink after a slow loss or repeated losses, and grow again.
         A retry waits only for the rest of `wait_s`. `work_s` extends the response's deadline.
         Without `retries`, the request is repeated only after the service's rate limit, which applies before any effect.
-        If it `is_repeatable`, it is also repeated after a gateway's rate limit whose pause fits into `retry_for_s`.
+        A GET is also repeated after a gateway's 429 or 503, if the pause fits into `retry_for_s`.
 
         Raises Refused if a retry cannot help or a destination is full.
         Raises Unavailable once the request has failed for `retry_for_s` seconds.
@@ -224,7 +223,7 @@ class Transport:
                 left_s = deadline_s - time.monotonic()
                 pause_s = min(backoff.pause_s(error.retry_after_s), left_s)
                 is_short_limit = isinstance(error, Throttled) and (error.retry_after_s or 0) <= left_s
-                if pause_s <= 0 or not (retries or reason in RATE_LIMITS or (is_repeatable and is_short_limit)):
+                if pause_s <= 0 or not (retries or reason in RATE_LIMITS or (method == "GET" and is_short_limit)):
                     message = f"{error.problem}. {_advise_after_last_attempt(method, advice, doubt)}"
                     failure = Unavailable(message, is_fenced=is_fenced, is_excess=isinstance(error, Throttled))
                     failure.retry_after_s = error.retry_after_s or 0.0
