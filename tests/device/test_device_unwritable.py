@@ -320,7 +320,7 @@ def test_a_backlog_leaves_an_unwritable_outbox_under_a_rate_limit(
     require_once(plane, device, "sensor", sent)
 
 
-@pytest.mark.parametrize("sign", ["outage", "next event", "stream check"])
+@pytest.mark.parametrize("sign", ["outage", "next event", "idle", "idle and read-only"])
 def test_an_unwritable_outbox_resends_events_that_a_restore_has_lost(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, sign: str
 ):
@@ -347,9 +347,9 @@ def test_an_unwritable_outbox_resends_events_that_a_restore_has_lost(
             responses.clear()
         elif sign == "next event":
             send(device, 11)
-        else:  # A read-only disk fails the sync before its first request.
+        elif sign == "idle and read-only":  # A read-only disk fails the sync before its first request.
             monkeypatch.setattr(device._home, "lock", Mock(side_effect=HomeUnusable("the disk is read-only")))
-            device._workers.syncer._senders["apollo"]._reconciled_inode = None
+            device._workers.syncer._senders["apollo"].request_reconcile()
         sync()
     assert plane.numbers("sensor") == [*range(1, 12 if sign == "next event" else 11)]
 
@@ -395,6 +395,40 @@ def test_an_unwritable_outbox_stops_at_a_clones_event(
     for _ in range(2):
         assert "it was cloned" in sync_unwritable(home)
     assert plane.numbers("sensor") == [1, 102]
+
+
+def test_a_full_disk_keeps_its_place_in_the_backlog_during_an_outage(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Behind a gap, each failed sync restarted the upload, so a tight rate limit stopped it for good."""
+    responses, requests = list[bytes](), list[bytes]()
+    monkeypatch.setattr("postseal.device.network.http.Backoff.pause_s", lambda *_: 0.0)
+    device.send_all([Event("acme.later", {"text": "x"}), *(Event("heartbeat", beat(n)) for n in range(2, 200))])
+    monkeypatch.setattr(device.outbox, "settle", Mock(side_effect=OutboxFull("the disk is full")))
+    with listening(between(plane.url, lambda request: requests.append(request) or next(iter(responses), None))) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for responses[:] in ([], [answer("502 Bad Gateway", b"<html>")], []):
+            requests.clear()
+            with pytest.raises(DeviceError):
+                device.sync(retry_for_s=0)
+    assert 0 < b"".join(requests).count(b'"payload"') < 10
+
+
+def test_a_clone_on_a_full_disk_does_not_send_growing_batches(
+    plane: Plane, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Each larger batch took more of the other copy's sequences."""
+    with Device(shutil.copytree(home, tmp_path / "clone")) as clone, Device(home) as device:
+        send(clone, 1)
+        clone.sync()
+        device.send_all(Event("heartbeat", beat(n)) for n in range(101, 301))
+        monkeypatch.setattr(device.outbox, "settle", Mock(side_effect=OutboxFull("the disk is full")))
+        cursors = set[object]()
+        for _ in range(3):
+            with pytest.raises(OutboxFull, match="it was cloned"):
+                device.sync(retry_for_s=0)
+            cursors.add(plane.cursor("sensor"))
+    assert len(cursors) == 1
 
 
 def test_a_clone_takes_no_commands_even_if_it_cannot_store_the_conflict(

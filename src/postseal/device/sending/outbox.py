@@ -132,7 +132,8 @@ class Outbox:
 
     def __init__(self, store: Store, keys: KeyStore, *, max_pending: int = MAX_PENDING) -> None:
         self._store, self._keys, self.max_pending = store, keys, max_pending
-        self._unstored_conflicts: dict[str, float] = {}  # The `if_behind` of each conflict that a full disk refused.
+        # By project: the service's highest sequence, for conflicts that could not be stored.
+        self._unstored_conflicts: dict[str, float] = {}
 
     def _run(
         self, begin: Callable[[], AbstractContextManager[sqlite3.Connection]], work: Callable[[EventWriter], T]
@@ -559,7 +560,7 @@ class Outbox:
         self._unstored_conflicts.pop(project, None)
 
     def find_conflicts(self) -> set[str]:
-        """Return the projects with a sequence conflict, even if the disk has no room to record it."""
+        """Return the projects with a sequence conflict. First try again to store the conflicts that did not fit."""
         for project, if_behind in self._unstored_conflicts.copy().items():
             with suppress(OutboxFull, HomeUnusable):
                 self.block(project, Reason.SEQUENCE_CONFLICT, if_behind=if_behind)
@@ -568,9 +569,9 @@ class Outbox:
 
     def is_overtaken(self, event: PendingEvent) -> bool:
         """Whether a conflict at the event's sequence is expected, and so does not reveal a clone."""
-        select = """
+        select = f"""
             SELECT 1 FROM events e JOIN streams s USING (project)
-            WHERE e.id = ? AND (e.is_filler OR e.sequence < s.overtaken_below)"""
+            WHERE e.id = ? AND ({IS_FILLER} OR e.sequence < s.overtaken_below)"""  # noqa: S608 - a constant
         return bool(self._store.query(select, event.number))
 
     def resume_at(self, project: str, sequence: int, *, expects_conflicts: bool = False) -> None:

@@ -71,7 +71,6 @@ EVENTS_CLOSED: Final = (
     "this device cannot resend %d events at or below the replay floor. The service may have lost them."
     " Look for them in the feed"
 )
-LOST_EVENTS: Final = "the service has lost events"
 BLOCKED: Final = {
     "sequence_conflict": (
         (
@@ -242,6 +241,7 @@ class Sender:
         self._may_skip_pause = True  # No gateway has refused the project's last request.
         self._is_refused = False  # The last reconciliation found no access to the project, or a sequence conflict.
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
+        self._cursors = 0, 0  # The service's latest contiguous and highest sequence.
         self._unlogged_rejections, self._rejections_logged_s = 0, -math.inf
         self.gap_cause: DeviceError | None = None  # Why the service has a gap, which an unwritable outbox cannot fill.
         # The first refusal that resending cannot change. It may leave no gap to find.
@@ -418,11 +418,18 @@ class Sender:
             raise DeviceError(*explain_blocked(self.project, reason), code=reason)
 
     def _note_loss(self, stream: Stream, remote: RemoteStream | None) -> None:
-        """Start the upload again if the service has lost pending events. Report the loss of acknowledged ones."""
-        if remote and remote.contiguous_through < self._unrecorded and not self.gap_cause:
+        """Report acknowledged events that the service lacks. Only a writable outbox can queue them again."""
+        if remote:
+            self._on_cursors(remote)
+            if remote.is_behind(stream):
+                self.gap_cause = DeviceError("the service has lost events", "Only a writable outbox can resend them.")
+
+    def _on_cursors(self, reported: RemoteStream | Verdict) -> None:
+        """Restart the upload from an unwritable outbox if the service's cursors went back, as in a restore."""
+        contiguous, highest = self._cursors
+        if reported.contiguous_through < contiguous or reported.highest < highest:
             self._unrecorded = 0
-        if remote and remote.is_behind(stream):
-            self.gap_cause = DeviceError(LOST_EVENTS, "Only a writable outbox can resend them.")
+        self._cursors = reported.contiguous_through, reported.highest
 
     def _post_unrecorded(self, job: Job) -> str | None:
         """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`.
@@ -430,20 +437,22 @@ class Sender:
         An earlier process may have sent many of the events, so this skips to the service's cursor. It first sends the
         event at that cursor alone, and skips only if the service acknowledges it. A clone's event would conflict.
         """
-        batcher, last_held = self.batcher, list[PendingEvent]()
-        while not job.stop.is_set() and (events := last_held or batcher.next(self._unrecorded)):
-            skipped, result = None if last_held else self._find_skipped(events[0]), None
-            if last_held:
+        batcher, probe = self.batcher, list[PendingEvent]()
+        while not job.stop.is_set() and (events := probe or batcher.next(self._unrecorded)):
+            skipped = None if probe else self._find_skipped(events[0])
+            result, position = None, self._unrecorded
+            if probe:
                 with suppress(RequestLost):  # This loss leaves no gap, so the batcher must not suspect the event.
-                    result = self._post(job, last_held)
+                    result = self._post(job, probe)
             else:
                 result = self._deliver(job, events)
-            is_probe, last_held = bool(last_held), []
-            if not result:
+            is_probe, probe = bool(probe), []
+            if not result or self._unrecorded < position:  # `_on_cursors` may have restarted the upload.
                 if batcher.failure and job.idle_s > TIMEOUTS_S:
                     break
                 continue
             if reason := self._check_refusals(events, result[0]):
+                batcher.size.max_bytes = SMALLEST_BATCH_BYTES  # A larger batch could take a clone's next sequences.
                 return reason
             if skipped:  # The batch was out of order, so the events between `skipped` and the batch must still go.
                 pause = batcher.paused.get(skipped.number)
@@ -462,7 +471,7 @@ class Sender:
             job.report.acknowledged += acknowledged
             self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
             if not self.gap_cause and (held := result[0][-1].contiguous_through) > self._unrecorded:
-                last_held = self._load_sequence(held)
+                probe = self._load_sequence(held)
         if error := batcher.failure or next((pause.error for pause in batcher.paused.values()), None):
             raise error
         return None
@@ -499,7 +508,7 @@ class Sender:
             self.gap_cause = self._final_refusal
 
     def _check_refusals(self, events: Sequence[PendingEvent], verdicts: list[Verdict]) -> str | None:
-        """Record the first cause of a gap. Return the reason if the service refuses the whole stream."""
+        """Record the first refusal that leaves a gap. Return the reason if the service refuses the whole stream."""
         for event, verdict in zip(events, verdicts, strict=True):
             # A writable outbox would sign an event with an old key again, and renumber an overtaken one.
             has_old_key = verdict.reason in KEY_PROBLEMS and event.keyid != read_identity(self._store).keyid
@@ -510,8 +519,6 @@ class Sender:
                 self.gap_cause = self.gap_cause or _describe_refusal(event, verdict)
                 if verdict.reason != Reason.KIND_UNKNOWN:
                     self._final_refusal = self._final_refusal or _describe_refusal(event, verdict)
-            elif verdict.outcome and verdict.contiguous_through < self._unrecorded:
-                self.gap_cause = self.gap_cause or DeviceError(LOST_EVENTS)  # `_resend_skipped` sends them again.
         return None
 
     def _reconcile(self, job: Job, stream: Stream) -> bool:
@@ -651,6 +658,8 @@ class Sender:
                 error = RequestLost(f"an event was damaged in transit ({verdict.reason})", advice=advice)
                 job.http.leave_address(error)
                 raise error
+        if acknowledged := [verdict for verdict in result[0] if verdict.outcome]:
+            self._on_cursors(acknowledged[-1])
         job.has_delivered, self._delivered_s = True, time.monotonic()
         return result
 

@@ -194,7 +194,8 @@ class Syncer:
                     self._run_jobs(send, report, stop, on_round)
                     self._record(report)
                     for sender in self._senders.values():
-                        sender.forget_unrecorded()  # Also in an outage, which may end with a restored service.
+                        if not sender.error:  # A sync that failed may have written nothing.
+                            sender.forget_unrecorded()
                     for subject in ("closing gaps", "uploading"):
                         self._home.conditions.clear(subject)
                     if error := self._find_error():
