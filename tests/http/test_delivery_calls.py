@@ -1,8 +1,10 @@
 """The delivery API for senders: signing, idempotency, status and cancellation."""
 
 import json
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -15,7 +17,9 @@ from served import Site
 from fleet import as_owner, issue, signed
 from outgoing import decision, insert_intent, new_destination, require_whole
 from postseal.database.access import Access
-from postseal.http.delivery import SenderEndpoints
+from postseal.errors import Refused
+from postseal.http.delivery import NewCommand, SenderEndpoints
+from postseal.http.routing import decode_body
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.wire import ed25519
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, unwrap, wrap
@@ -691,6 +695,19 @@ def test_a_body_with_a_repeated_member_is_refused(publisher: Publisher, padding:
     body = '{"devices":["d1"],' + " " * padding + body[1:]
     answer = publisher.post("/v1/projects/apollo/broadcasts", body.encode(), idempotency_key="k")
     assert (answer.reason, "repeats a member" in answer.document["detail"]) == ("request_invalid", True)
+
+
+def test_a_batch_whose_item_repeats_a_member_is_refused(publisher: Publisher) -> None:
+    item = json.dumps({"destination": "orders", "kind": DATA["kind"], "idempotencyKey": "k", "data": DATA})
+    answer = publisher.post(DELIVERIES, f'{{"deliveries":[{{"destination":"ledger",{item[1:]}]}}'.encode())
+    assert (answer.status, "repeats a member" in answer.document.get("detail", "")) == (400, True)
+
+
+def test_no_depth_of_data_makes_the_check_for_repeats_fail() -> None:
+    """The check needs one more stack frame than decoding does."""
+    for depth in range(sys.getrecursionlimit()):
+        with suppress(Refused):
+            decode_body(b'{"device":"d1","kind":"a.b","data":%b}' % (b"[" * depth + b"]" * depth), NewCommand)
 
 
 def test_a_whole_number_with_a_decimal_point_gets_a_clear_error(publisher: Publisher) -> None:

@@ -41,6 +41,7 @@ from postseal.http.routing import (
     Router,
     WaitSeconds,
     any_of,
+    check_outer_members,
     check_raw_data,
     check_unique_members,
     decode_body,
@@ -424,7 +425,9 @@ class SenderEndpoints:
 def _decode_deliveries(raw: bytes) -> NewDelivery | NewDeliveries:
     """Recognise a batch by its first member, so that a large body is not parsed twice."""
     if _BATCH_START.match(raw):
-        return decode_body(raw, NewDeliveries)
+        batch = decode_body(raw, NewDeliveries)
+        check_outer_members(raw, dict[str, list[dict[str, msgspec.Raw]]])
+        return batch
     return decode_body(raw, NewDelivery)
 
 

@@ -307,20 +307,23 @@ def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
             body = decode_json(msgspec.json.encode(_outline_decoder(schema).decode(raw)), schema)
         else:
             body = decode_json(raw, schema)
-        is_closed = isinstance(body, Struct) and body.__struct_config__.forbid_unknown_fields
-        has_repeat = is_closed and _repeats_member(raw)
     except msgspec.ValidationError as error:
         raise Refused(Reason.REQUEST_INVALID, broken_rule(error, schema, name)) from None
     except (ValueError, RecursionError):
         raise Refused(Reason.REQUEST_INVALID, f"{name} {INVALID_JSON}") from None
-    if has_repeat:
-        raise Refused(Reason.REQUEST_INVALID, f"{name} repeats a member: give each member once")
+    if isinstance(body, Struct) and body.__struct_config__.forbid_unknown_fields:  # Others may have countless members.
+        check_outer_members(raw, dict[str, msgspec.Raw])
     return cast("B", body)
 
 
-def _repeats_member(raw: bytes) -> bool:
-    """Whether the outermost object repeats a member. Each member has a colon, and the values are kept as they are."""
-    return raw.count(b":") > msgspec.json.encode(msgspec.json.decode(raw, type=dict[str, msgspec.Raw])).count(b":")
+def check_outer_members(raw: bytes, outline: Any) -> None:
+    """Raise Refused if a valid body repeats a member in an object that the type `outline` decodes as a dict.
+
+    Decoding drops a repeat, and each member has a colon, so the result has fewer colons.
+    """
+    with suppress(RecursionError):  # Only `data` can be this deep, and its own check refuses it.
+        if raw.count(b":") > msgspec.json.encode(decode_json(raw, outline)).count(b":"):
+            raise Refused(Reason.REQUEST_INVALID, "the body repeats a member: give each member once")
 
 
 def check_raw_data(raw: bytes, max_payload_bytes: int) -> None:
