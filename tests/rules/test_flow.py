@@ -391,6 +391,15 @@ def test_an_ordered_destination_soon_forgets_a_limit_that_answers_503(later_s: f
     assert flow.is_rate_limit(refusal, later_s, is_ordered=True) == is_rate_limit
 
 
+def test_an_ordered_destination_recognises_a_quota_after_many_successes():
+    """The tolerance for rare refusals absorbed all quick retries, so each later 503 cost an attempt."""
+    flow, refusal = Flow(16, 0.0), AttemptResult(Code.STATUS_5XX, status=503)
+    results = [(0.0, AttemptResult())] * 60 + [(now_s, refusal) for now_s in (1.0, 1.5, 2.5, 4.6, 9.0)]
+    for now_s, result in [*results, (45.0, AttemptResult())]:
+        flow.record(result, began_s=now_s, now_s=now_s, is_ordered=True)
+    assert flow.is_rate_limit(refusal, 46.0, is_ordered=True)
+
+
 def test_one_delivery_that_always_gets_503_slows_nothing():
     """Even if no other request succeeds between its attempts."""
     flow = make_warm_flow()

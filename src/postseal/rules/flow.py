@@ -25,6 +25,7 @@ FORGET_LIMIT_S = 7200.0  # how long a 503 counts as a rate limit; it must outlas
 QUEUED_SHARE = 0.5  # a success that took this fraction of the time limit may have waited in a rate limit's queue
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
+ORDERED_TOLERATED = 2.0  # an ordered destination sends only three requests in quick succession
 ISOLATED_REFUSAL_S = 2.0  # a refusal is isolated after this long without one; shorter than a delivery's first backoff
 MIN_TAKEOVER_S = 2 * LONG_PAUSE_S  # outlasts a short pause, which the other workers do not record
 MIN_DURATION_S = 0.001  # a request is assumed to take at least this long
@@ -126,10 +127,19 @@ class Flow:
         self._end_pause(now_s)
         return self._pacer.schedule(now_s)
 
-    def record(self, attempted: AttemptResult, *, began_s: float, now_s: float, timeout_s: float = inf) -> Pause | None:
+    def record(
+        self,
+        attempted: AttemptResult,
+        *,
+        began_s: float,
+        now_s: float,
+        timeout_s: float = inf,
+        is_ordered: bool = False,
+    ) -> Pause | None:
         """Apply the rules to the result of a request. Returns the pause that the receiver requested, if any."""
         if attempted.delivered:
             self._on_success(began_s, now_s, timeout_s)
+            self._tolerance = min(self._tolerance + TOLERATED_SHARE, ORDERED_TOLERATED if is_ordered else MAX_TOLERATED)
             return None
         saw_success = began_s < self._succeeded_s
         self.shared.on_failure(attempted, began_s, now_s, saw_success=saw_success)
@@ -178,7 +188,6 @@ class Flow:
             self.limited_s = now_s
         self._pauses, self._failures, self._untimed_429s, self._succeeded_s = 0, 0, 0, now_s
         self._outage_s = 0.0
-        self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, self._limit + 1)
         self._pacer.on_success(now_s)
         self.shared.on_success(now_s - began_s)
