@@ -434,12 +434,14 @@ async def release(connection: Connection, webhook: DueWebhook, token: UUID) -> N
 
 
 # A reduced batch size grows again with each full batch, but not for ten minutes after `too_large_at`.
+# If a single item is accepted after a 403, a firewall was limiting the number of requests, so the full size returns.
 ADVANCE: LiteralString = """
 WITH released AS (
     UPDATE webhooks
     SET leased_until = NULL, batch = NULL, failures = 0, failing_since = NULL, last_code = NULL, last_status = NULL,
         failed_position = NULL, last_success_at = CASE WHEN %(items)s > 0 THEN now() ELSE last_success_at END,
         batch_items = CASE WHEN too_large_at BETWEEN now() - interval '10 minutes' AND now() THEN batch_items
+                           WHEN failed_position IS NOT NULL AND last_status = 403 THEN max_items
                            ELSE least(max_items, greatest(batch_items, %(next_items)s)) END,
         slowness = %(slowness)s
     WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
@@ -530,7 +532,8 @@ async def settle(
         return None
 
     # Any status can mean that the batch is too large. A slow 502 or 503 is probably a gateway's timeout, not an outage.
-    is_unavailable = was_quick and (result.throttled or result.status in OUTAGE_STATUSES)
+    is_too_many = result.status in (420, HTTPStatus.TOO_MANY_REQUESTS)  # These are no timeout, even if they are slow.
+    is_unavailable = is_too_many or (was_quick and (result.throttled or result.status in OUTAGE_STATUSES))
     halving_failures = OUTAGE_FAILURES if is_unavailable else HALVING_FAILURES
     if failures >= halving_failures and items > 0 and result.code not in NOT_SENT:
         values |= {"is_unavailable": is_unavailable, "is_first_halving": failures == halving_failures and items > 1}

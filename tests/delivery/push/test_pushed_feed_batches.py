@@ -113,8 +113,11 @@ async def test_a_short_outage_or_rate_limit_keeps_the_batch_and_its_id(project: 
     ("status", "quick_s", "sizes"),
     [
         (429, 3600.0, [4] * 8 + [2, 1, 4]),
+        (429, 0.0, [4] * 8 + [2, 1, 4]),
+        (420, 3600.0, [4] * 8 + [2, 1, 4]),
         (502, 3600.0, [4] * 8 + [2, 1, 4]),
         (502, 0.0, [4, 4, 4, 2, 1, 1]),  # A gateway reports the receiver's timeout.
+        (503, 0.0, [4, 4, 4, 2, 1, 1]),
         (500, 3600.0, [4, 4, 4, 2, 1, 1]),
         (413, 3600.0, [4, 2, 1, 1, 1, 1]),
     ],
@@ -128,6 +131,14 @@ async def test_only_an_unavailable_receiver_gets_the_full_batch_again(
     async with receiving(response(status)) as receiver:
         await project.create(receiver)
         assert await push_sizes(project, receiver, len(sizes)) == sizes
+
+
+async def test_the_full_batch_returns_once_a_refused_item_is_accepted(project: Project):
+    """A firewall that limits requests with 403 kept the batches at one to three items."""
+    await project.send(*range(4, 11))
+    async with receiving(*[response(403)] * 6, NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=8)
+        assert await push_sizes(project, receiver, 8) == [8, 8, 8, 4, 2, 1, 1, 8]
 
 
 @pytest.mark.parametrize("refusal", [*map(response, (429, 500, 503)), response(429, "Retry-After: 0")])
