@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import AsyncMock
 from uuid import UUID, uuid4
 
+import msgspec
 import pytest
 
 from fleet import as_owner
@@ -33,6 +34,7 @@ from postseal.delivery.deliveries import (
     DeliveryDetails,
     FailedAttempt,
     OneDelivery,
+    _view,
     cancel,
     cancel_delivery,
     find_delivery,
@@ -263,6 +265,24 @@ def test_a_refunded_server_error_is_not_called_a_rate_limit(access: Access):
     [delivery] = orders.publish()
     orders.settle(settled(orders.lease(fresh=1), Verdict.RELEASE, Code.STATUS_5XX, delay_s=600))
     assert "Attempt 1 failed (status_5xx) but does not count" in str(shown(orders, delivery).why)
+
+
+@pytest.mark.parametrize("is_refunded", [True, False])
+def test_a_503_of_a_known_rate_limit_does_not_make_the_destination_fail(access: Access, *, is_refunded: bool):
+    """An alert fired although the receiver accepted a delivery every few seconds."""
+    orders = new_recipient(access)
+    orders.publish()
+    orders.settle(settled(orders.lease(), Verdict.DELIVERED))
+    [delivery] = orders.publish()
+    orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX, status=503, is_refunded=is_refunded))
+    assert (shown(orders, delivery).destination_failing_since_ms is None) == is_refunded
+
+
+def test_a_pending_push_is_shown_with_the_advice_for_its_failure(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_3XX, status=308, delay_s=600))
+    assert "The receiver has moved" in str(_view(msgspec.to_builtins(shown(orders, delivery))))
 
 
 def test_only_the_last_hundred_attempts_are_shown(access: Access):

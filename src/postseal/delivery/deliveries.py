@@ -23,7 +23,7 @@ from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import Id, IdempotencyKey, ProjectId, Request, Result, Uuid, doc, from_milliseconds
 from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
-from postseal.rules.delivery import ADVICE, ADVICE_BY_STATUS, MAX_TRIES, Code, advise
+from postseal.rules.delivery import ADVICE, MAX_TRIES, Code, advise
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, parse_object
 
@@ -477,7 +477,8 @@ def _view(delivery: Document) -> View:
     elif "why" in record:
         record["why"] = record["why"]["sentence"]
         if delivery["why"]["code"] == Wait.BACKING_OFF:
-            fix = _as_sentence(ADVICE_BY_STATUS.get(status or 0, "fix the cause"))
+            is_push = delivery["mode"] == "push"  # The reason of a pull delivery already has the advice.
+            fix = _as_sentence((is_push and advise(code, status)) or "fix the cause")
             record["advice"] = f"{fix} Then skip the wait with `postseal delivery send-now`."
         elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":
             record["advice"] = "Resume its deliveries with `postseal destination enable`."

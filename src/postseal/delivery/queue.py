@@ -378,7 +378,7 @@ class Settled(Struct, frozen=True, gc=False):
 # waits for a concurrent URL change, so that the new URL is read. Only a URL change conflicts with this lock.
 # A pause concerns the destination, so it counts even if the lease is lost, for example by a cancellation.
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes. A fault on our
-# side (`ours`) is released with the same codes, but counts as a failure at once.
+# side (`ours`) is released with the same codes, but counts as a failure at once. A refunded 503 is a rate limit too.
 SETTLE: LiteralString = """
 WITH presented AS MATERIALIZED (
     SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, a.refund, a.sole_worker,
@@ -442,7 +442,9 @@ WITH presented AS MATERIALIZED (
                bool_or(verdict <> 'release' OR ours > 0 OR code NOT IN ('status_429', 'status_4xx', 'status_5xx'))
                    AS failed
         FROM (
-            SELECT tenant, stream, verdict, code, pause_ms, sole_worker, ours, limited FROM owned
+            SELECT tenant, stream, CASE WHEN refund > 0 AND status = 503 THEN 'release' ELSE verdict END AS verdict,
+                   code, pause_ms, sole_worker, ours, limited
+            FROM owned
             UNION ALL
             SELECT tenant, stream, 'release', code, pause_ms, 0, 0, 0 FROM presented WHERE pause_ms > 0
         ) AS results
