@@ -354,6 +354,22 @@ def test_an_unwritable_outbox_resends_events_that_a_restore_has_lost(
     assert plane.numbers("sensor") == [*range(1, 12 if sign == "next event" else 11)]
 
 
+def test_a_verdict_shows_an_unwritable_outbox_that_acknowledged_events_are_lost(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    send(device, 1, 2, 3)
+    device.sync()
+    send(device, 4)
+    for table in ("payloads", "identities", "feed_ranges"):
+        plane.query(f"DELETE FROM {table} WHERE tenant = %s")  # noqa: S608
+    plane.query("UPDATE streams SET contiguous = 0, highest = 0, above = '' WHERE tenant = %s")
+    monkeypatch.setattr(device._home, "lock", Mock(side_effect=HomeUnusable("the disk is read-only")))
+    for _ in range(2):
+        with pytest.raises(HomeUnusable):
+            device.sync(retry_for_s=0)
+    assert "gap_open" in [each.code for each in device.status().conditions]
+
+
 def test_an_unwritable_outbox_sends_the_events_above_a_raised_floor(
     plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch
 ):

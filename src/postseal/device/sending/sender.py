@@ -428,7 +428,7 @@ class Sender:
         """Restart the upload from an unwritable outbox if the service's cursors went back, as in a restore."""
         contiguous, highest = self._cursors
         if reported.contiguous_through < contiguous or reported.highest < highest:
-            self._unrecorded = 0
+            self._unrecorded, self._reconciled_inode = 0, None  # The stream check finds lost acknowledged events.
         self._cursors = reported.contiguous_through, reported.highest
 
     def _post_unrecorded(self, job: Job) -> str | None:
