@@ -4,7 +4,6 @@ import json
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -703,11 +702,12 @@ def test_a_batch_whose_item_repeats_a_member_is_refused(publisher: Publisher) ->
     assert (answer.status, "repeats a member" in answer.document.get("detail", "")) == (400, True)
 
 
-def test_no_depth_of_data_makes_the_check_for_repeats_fail() -> None:
+def test_no_depth_of_data_defeats_the_check_for_repeats() -> None:
     """The check needs one more stack frame than decoding does."""
     for depth in range(sys.getrecursionlimit()):
-        with suppress(Refused):
-            decode_body(b'{"device":"d1","kind":"a.b","data":%b}' % (b"[" * depth + b"]" * depth), NewCommand)
+        body = b'{"device":"d1","kind":"a.b","data":%b,"data":{}}' % (b"[" * depth + b"1" + b"]" * depth)
+        with pytest.raises(Refused):
+            decode_body(body, NewCommand)
 
 
 def test_a_whole_number_with_a_decimal_point_gets_a_clear_error(publisher: Publisher) -> None:

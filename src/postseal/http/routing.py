@@ -321,9 +321,12 @@ def check_outer_members(raw: bytes, outline: Any) -> None:
 
     Decoding drops a repeat, and each member has a colon, so the result has fewer colons.
     """
-    with suppress(RecursionError):  # Only `data` can be this deep, and its own check refuses it.
-        if raw.count(b":") > msgspec.json.encode(decode_json(raw, outline)).count(b":"):
-            raise Refused(Reason.REQUEST_INVALID, "the body repeats a member: give each member once")
+    try:
+        decoded = decode_json(raw, outline)
+    except RecursionError:
+        raise Refused(Reason.REQUEST_INVALID, f"the body {INVALID_JSON}") from None
+    if raw.count(b":") > msgspec.json.encode(decoded).count(b":"):
+        raise Refused(Reason.REQUEST_INVALID, "the body repeats a member: give each member once")
 
 
 def check_raw_data(raw: bytes, max_payload_bytes: int) -> None:
