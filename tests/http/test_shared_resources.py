@@ -369,7 +369,8 @@ def test_inference_stops_at_the_limit_of_a_schema(monkeypatch: pytest.MonkeyPatc
 def test_a_repeated_member_of_a_large_body_is_validated_once() -> None:
     """A list of the permitted length could be repeated 26 times."""
     raw = b'{"role":"sender",' + b'"projects":["!"],' * 1000 + b'"projects":["apollo"]}'
-    assert decode_body(raw, NewCredential) == NewCredential("sender", ["apollo"])
+    with pytest.raises(Refused, match="repeats a member"):  # Validating the first list would refuse its item.
+        decode_body(raw, NewCredential)
 
 
 @pytest.mark.parametrize(
