@@ -10,6 +10,7 @@ import subprocess
 import threading
 from pathlib import Path
 from typing import LiteralString
+from unittest.mock import Mock
 
 import pytest
 from psycopg import sql
@@ -543,6 +544,11 @@ def test_a_thread_that_cannot_start_is_reported_in_one_line(capsys: pytest.Captu
 def test_a_refused_connection_has_advice(cli: Cli, command: str) -> None:
     why = cli(command, "--database-url", "postgresql://u@127.0.0.1:1/d").why
     assert why.count("Check that PostgreSQL is running") == 1
+
+
+def test_an_unknown_database_host_has_advice(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.getaddrinfo", Mock(side_effect=socket.gaierror(socket.EAI_NONAME, "unknown name")))
+    assert "this machine's DNS" in cli("migrate", "--database-url", "postgresql://u@db.invalid/d").why
 
 
 @pytest.mark.parametrize("line", ["key rotate acme --url ", "verify --service-url=", "tenant create acme --url="])

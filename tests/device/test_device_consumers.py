@@ -272,6 +272,29 @@ def test_reads_and_acknowledgements_wait_for_a_gateways_retry_after(
     assert [call.args[0] for call in wait.call_args_list if call.args[0] > 0] == [7, 30]
 
 
+def test_a_failed_acknowledgement_is_not_repeated_before_its_retry_after(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(feed_module, "ACK_INTERVAL_S", 0)
+    monkeypatch.setattr(feed_module, "time", clock := Mock(monotonic=Mock(return_value=0.0)))
+    monkeypatch.setattr(feed_module, "upkeep_pause_s", lambda _: 0.0)  # It reads the real clock.
+    send(device, 1, 2, 3, 4)
+    device.sync()
+    acks_s: list[float] = []
+
+    def refuse_first_ack(request: bytes) -> bytes | None:
+        if b"/ack" not in request:
+            return None
+        acks_s.append(clock.monotonic())
+        return answer("429 X", b"<html>", "Retry-After: 20") if len(acks_s) == 1 else None
+
+    secret = credential(plane, "consumer")
+    with proxy(plane, refuse_first_ack) as url, Feed(url, secret, project=PROJECT, subscription="billing") as feed:
+        for clock.monotonic.return_value in (0.0, 1.0, 19.0, 22.0):
+            feed.ack(next(feed))
+        assert acks_s == [1.0, 22.0]
+
+
 def test_an_acknowledgement_waits_longer_until_a_slow_rate_limit_admits_it(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import UUID, uuid4
 
 import pytest
@@ -562,6 +563,16 @@ def test_a_release_refunds_only_the_selected_leases_of_its_device(puller: Puller
     with as_owner(puller.publisher.site.access) as owner:
         owner.execute("UPDATE queue SET due_at = now() WHERE tenant = %s", [puller.publisher.tenant])
     assert [each["attemptLimit"] for each in puller.claim()] == [item["attemptLimit"] + 1]
+
+
+def test_a_release_includes_an_answered_command(puller: Puller, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A repeated claim hides such a command. If a release skipped it too, its lease would have to run out."""
+    puller.enqueue()
+    [item] = puller.ask(CLAIM, {"token": (token := str(uuid4()))}).document["items"]
+    with monkeypatch.context() as answered:
+        answered.setattr(pull, "find_answered", AsyncMock(return_value={UUID(item["delivery"]): True}))
+        assert puller.ask(CLAIM, {"token": token, "release": True}).status == 200
+    assert not puller.ask(CLAIM, {"only": [], "token": token}).document.get("omitted")
 
 
 def test_new_deliveries_that_fill_max_bytes_do_not_starve_a_retry(puller: Puller) -> None:
