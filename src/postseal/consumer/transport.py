@@ -171,7 +171,7 @@ class Transport:
         of a long poll. Both shrink after a slow loss or repeated losses, and grow again.
         A retry waits only for the rest of `wait_s`. `work_s` extends the response's deadline.
         Without `retries`, the request is repeated only after the service's rate limit, which applies before any effect.
-        A GET is also repeated after a gateway's 429 or 503, if the pause fits into `retry_for_s`.
+        A GET is also repeated after a gateway's rate limit, if the pause fits into `retry_for_s`.
 
         Raises Refused if a retry cannot help or a destination is full.
         Raises Unavailable once the request has failed for `retry_for_s` seconds.

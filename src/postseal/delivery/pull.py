@@ -268,8 +268,11 @@ class PullQueue:
     async def find_leases(
         self, caller: VerifiedIdentity, token: UUID, *, with_answered: bool = False
     ) -> list[tuple[Lease, float]]:
-        """Return the device's running leases with this token, and their remaining seconds."""
-        parameters = await self._select_leases(caller, token)
+        """Return the device's running leases with this token, and their remaining seconds.
+
+        Commands that have a stored result are left out, unless `with_answered` is set.
+        """
+        parameters = await self._lease_parameters(caller, token)
 
         async def read(connection: Connection) -> list[tuple[Lease, float]]:
             rows = await (await execute_indexed(connection, FIND_LEASES, parameters)).fetchall()
@@ -282,7 +285,7 @@ class PullQueue:
     async def renew_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[str, str, int]]:
         """Restart the leases with this token. Return the delivery, project and attempt of each. Raises RateLimited."""
         self._take_permit(caller)
-        parameters = await self._select_leases(caller, token)
+        parameters = await self._lease_parameters(caller, token)
 
         async def renew(connection: Connection) -> list[tuple[str, str, int]]:
             return await (await execute_indexed(connection, RENEW_LEASES, parameters)).fetchall()
@@ -375,7 +378,7 @@ class PullQueue:
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
 
-    async def _select_leases(self, caller: VerifiedIdentity, token: UUID) -> dict[str, Any]:
+    async def _lease_parameters(self, caller: VerifiedIdentity, token: UUID) -> dict[str, Any]:
         """Return the parameters of FIND_LEASES and RENEW_LEASES."""
         streams = list((await self.find_destinations(caller)).streams.values())
         parameters = {"tenant": caller.tenant, "device": caller.device, "streams": streams, "token": token}

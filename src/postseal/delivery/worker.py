@@ -515,8 +515,13 @@ class Worker:
                 on_slow.cancel()
             has_failed = not push.attempted.delivered
             self._concurrency.record_duration(*destination, self._clock() - began_s, has_failed=has_failed)
-        record = partial(flow.record, timeout_s=self._config.send_timeout_s, is_ordered=push.lease.is_ordered)
-        pause = record(push.attempted, began_s=began_s, now_s=self._clock())
+        pause = flow.record(
+            push.attempted,
+            began_s=began_s,
+            now_s=self._clock(),
+            timeout_s=self._config.send_timeout_s,
+            is_ordered=push.lease.is_ordered,
+        )
         push.has_shown_limit = push.attempted.delivered and flow.limited_s >= began_s
         if pause:
             push.paused_until_s = self._clock() + pause.seconds

@@ -311,7 +311,8 @@ def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
         raise Refused(Reason.REQUEST_INVALID, broken_rule(error, schema, name)) from None
     except (ValueError, RecursionError):
         raise Refused(Reason.REQUEST_INVALID, f"{name} {INVALID_JSON}") from None
-    if isinstance(body, Struct) and body.__struct_config__.forbid_unknown_fields:  # Others may have countless members.
+    # A body that allows unknown members can have any number of them, which would make this check slow.
+    if isinstance(body, Struct) and body.__struct_config__.forbid_unknown_fields:
         check_outer_members(raw, dict[str, msgspec.Raw])
     return cast("B", body)
 

@@ -134,7 +134,10 @@ class ForeignResponse(RequestLost):
 
 
 class Throttled(ForeignResponse):
-    """A gateway responded with 429 or 503, as its rate limit does. A consumer also trusts `Retry-After`."""
+    """A gateway responded with 429 or 503, as its rate limit does.
+
+    A consumer also raises this error for a 403 or 420 that has `Retry-After`.
+    """
 
 
 class RateLimited(Throttled):
