@@ -1,5 +1,6 @@
 """A large command delays no other project, and its download costs no attempt."""
 
+import socket
 import threading
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager
@@ -8,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, forward, listening
-from plane import Plane, set_url
+from plane import NewThreads, Plane, set_url
 
 from postseal.device import Command, Device, background
 from postseal.device.network import http
@@ -96,7 +97,7 @@ def test_a_blocked_download_is_reported_while_it_is_repeated(
 @pytest.mark.parametrize("projects", [("apollo",), ("apollo", "zeus")])
 @pytest.mark.usefixtures("small_claims")
 def test_a_stop_during_a_download_releases_the_command(
-    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, new_threads: NewThreads
 ):
     """The command lost an attempt, and blocked its project until the lease ended."""
     monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
@@ -114,9 +115,43 @@ def test_a_stop_during_a_download_releases_the_command(
         with device.connected(print):
             until(is_downloading.is_set)
             plane.make_due()  # A slow download can outlast its lease.
+        until(lambda: not new_threads())  # The block does not wait for a thread that was connecting.
         may_end.set()
     assert plane.query("SELECT stage, attempt_limit FROM queue WHERE tenant = %s") == [("fresh", 9)]
     assert "interrupted" in [each.code for each in device.status().conditions]
+
+
+@pytest.mark.usefixtures("small_claims")
+def test_a_stop_releases_the_command_although_the_receiver_is_connecting(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, new_threads: NewThreads
+):
+    """The block left the release to a thread that it did not wait for, so a process that exited lost an attempt."""
+    monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
+    is_downloading, is_connecting, may_end = threading.Event(), threading.Event(), threading.Event()
+    connect = socket.create_connection
+
+    def stall_download(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' in response:
+            is_downloading.set()
+            may_end.wait(WAIT_LIMIT_S)
+        return response
+
+    def stall_claim(address: tuple[str, int], *timeout_s: float) -> socket.socket:
+        if is_downloading.is_set() and threading.get_ident() == device._workers.receiver._call.thread_id:
+            is_connecting.set()
+            may_end.wait(WAIT_LIMIT_S)
+        return connect(address, *timeout_s)
+
+    monkeypatch.setattr(socket, "create_connection", stall_claim)
+    plane.deliver("sensor", project="apollo")
+    with proxy(stall_download):
+        with device.connected(print):
+            until(is_connecting.is_set)
+        queued = plane.query("SELECT stage, attempt_limit FROM queue WHERE tenant = %s")
+        may_end.set()
+        until(lambda: not new_threads())
+    assert queued == [("fresh", 9)]
 
 
 @pytest.mark.usefixtures("small_claims")

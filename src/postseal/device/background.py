@@ -153,7 +153,7 @@ class Background:
             until_s = max(self._find_deadline_s(active_s), limit_s())
         _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s)
         if thread and self.pid == os.getpid():  # A forked child must leave the commands to its parent.
-            workers().receiver.release_missing()
+            workers().receiver.release_missing(is_call_abandoned=thread.is_alive())
         return active_s
 
     def _find_deadline_s(self, active_s: float) -> float:

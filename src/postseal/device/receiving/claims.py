@@ -18,7 +18,8 @@ A lease that the device never settles costs its command an attempt. These rules 
 9. A connected device that stops tries to release the commands that it has not received.
 10. If a download of several commands does not get through, the project downloads and settles them one by one.
 
-Only the receiver's main thread claims and renews. Any thread may download.
+Only the receiver's main thread claims and renews. Any thread may download. The thread that stops the
+receiver may release.
 """
 
 import math
@@ -261,7 +262,7 @@ class Claims:
         """Try to release the commands of a lost claim and of unfinished downloads, so that they keep their attempts."""
         if self.lost or self.downloads:
             self.size = 1  # A short `connected()` block ends before rule 10 applies.
-        if self.lost and self._post_briefly({"token": self.lost.request["token"], "release": True}):
+        if (lost := self.lost) and self._post_briefly({"token": lost.request["token"], "release": True}):
             self.lost = None
         for project, download in self.downloads.copy().items():
             if not self._post_briefly({"token": download.claim.request["token"], "release": True, "only": [project]}):
@@ -342,7 +343,7 @@ class Claims:
                 self._renew(download.claim)
             except Unreachable as error:  # The next claim reports an outage.
                 if self.is_hopeless(error, download.ends_s):
-                    del self.downloads[download.first.project]
+                    self.downloads.pop(download.first.project, None)
                 break
             renewed.append(download)
         return renewed
@@ -402,7 +403,7 @@ class Claims:
                     if download.count > 1 and not download.is_split:
                         self.downloads[project] = replace(download, is_split=True)
                         return None
-                    del self.downloads[project]
+                    self.downloads.pop(project, None)
                 raise
             finally:
                 http.upload_s = 0.0
@@ -411,7 +412,7 @@ class Claims:
                 ends_s = claim.sent_s + claim.lease_s
                 self.downloads[project] = replace(download, first=left[0], ends_s=ends_s, count=len(left))
             else:
-                del self.downloads[project]
+                self.downloads.pop(project, None)
             self._adapt_bytes(claim)
             return claim if claim.items else None
         return None

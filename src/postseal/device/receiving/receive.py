@@ -189,9 +189,14 @@ class Receiver:
         """Try to supersede the current long poll, because the process exits without ending the call."""
         self._claims.end_long_poll()
 
-    def release_missing(self) -> None:
-        """After a stop between two calls, try to release the commands that were claimed but have not arrived."""
-        if (self._claims.lost or self._claims.downloads) and not self._call.has_tried_release:
+    def release_missing(self, *, is_call_abandoned: bool) -> None:
+        """After a stop, try to release the commands that were claimed but have not arrived.
+
+        An abandoned call still holds the lock, and the process may exit before that call releases them.
+        """
+        if is_call_abandoned:
+            self._claims.release_missing()
+        elif (self._claims.lost or self._claims.downloads) and not self._call.has_tried_release:
             with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):
                 self._claims.release_missing()
 
