@@ -272,6 +272,25 @@ def test_reads_and_acknowledgements_wait_for_a_gateways_retry_after(
     assert [call.args[0] for call in wait.call_args_list if call.args[0] > 0] == [7, 30]
 
 
+@pytest.mark.parametrize(
+    ("retry_after", "pause_s"),
+    [("Wed, 21 Oct 2015 07:28:07 GMT", 7), ("Thu, 22 Oct 2015 07:28:00 GMT", 30), ("Wed, 21 Oct 2015 07:27:00 GMT", 0)],
+)
+def test_a_retry_after_that_is_a_date_counts_from_the_gateways_clock(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, retry_after: str, pause_s: int
+):
+    monkeypatch.setattr(Backoff, "pause_s", pause := Mock(return_value=0.001))
+    send(device, 1)
+    device.sync()
+    refusals = [answer("429 X", b"<html>", "Date: Wed, 21 Oct 2015 07:28:00 GMT", f"Retry-After: {retry_after}")]
+    with (
+        proxy(plane, lambda request: refusals.pop() if refusals and b"/events" in request else None) as url,
+        Feed(url, credential(plane, "consumer"), project=PROJECT, subscription="billing") as feed,
+    ):
+        next(feed)
+    pause.assert_any_call(pause_s)
+
+
 def test_a_failed_acknowledgement_is_not_repeated_before_its_retry_after(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

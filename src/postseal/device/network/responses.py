@@ -7,6 +7,7 @@ service's response to that request changes anything.
 
 import http.client
 import re
+import time
 import zlib
 from calendar import timegm
 from collections.abc import Callable, Generator
@@ -270,9 +271,17 @@ def parse(
 
 
 def read_retry_after_s(headers: http.client.HTTPMessage) -> float | None:
-    """Return the seconds in `Retry-After`. A proxy may have set the header, so the pause is limited."""
-    seconds = headers.get("retry-after", "")
-    return min(float(seconds), LONGEST_PAUSE_S) if seconds.isascii() and seconds.isdigit() else None
+    """Return the pause that `Retry-After` asks for. A proxy may have set the header, so the pause is limited.
+
+    A date counts from the response's `Date`, because the clocks may differ (RFC 9110, section 10.2.3).
+    """
+    text = headers.get("retry-after", "")
+    if text.isascii() and text.isdigit():
+        return min(float(text), LONGEST_PAUSE_S)
+    if (until_ms := _date_ms(text)) is None:
+        return None
+    now_ms = _date_ms(headers.get("date")) or time.time() * 1_000
+    return min(max(0.0, (until_ms - now_ms) / 1_000), LONGEST_PAUSE_S)
 
 
 def check_echo(headers: http.client.HTTPMessage, path: str, expected: str, header_nonce: str) -> None:
