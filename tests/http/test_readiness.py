@@ -329,6 +329,21 @@ def test_missing_or_wrong_deployment_key_fails_readiness(site: Site, tmp_path: P
     assert not fault(site)
 
 
+def test_an_unusable_deployment_key_fails_readiness_before_its_first_use(site: Site, tmp_path: Path) -> None:
+    """Regression: `/readyz` was green, although no webhook could be created."""
+    file = tmp_path / "deployment.key"
+    file.touch(0o600)
+    assert "deployment_key_file" in fault(site)
+    file.unlink()
+    assert not fault(site)
+    assert not file.exists()
+
+
+def test_a_deployment_key_that_cannot_be_created_fails_readiness(access: Access, tmp_path: Path) -> None:
+    with running_site(access, Settings(deployment_key_file=str(tmp_path / "keys" / "deployment.key"))) as site:
+        assert "deployment_key_file" in fault(site)
+
+
 def test_disabling_durability_after_startup_fails_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """The embedded server's `fsync` cannot be changed, so a setting that is off stands in for it."""
     monkeypatch.setattr(migrate, "SETTINGS_OFF", migrate.SETTINGS_OFF.replace("fsync", "zero_damaged_pages"))

@@ -5,6 +5,7 @@ fingerprint, so that a process with the wrong key file notices.
 """
 
 import asyncio
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -99,6 +100,19 @@ def deployment_key(settings: Settings, fingerprint: bytes | None) -> DeploymentK
     return load_deployment_key(
         deployment_key_file(settings), make=settings.database_url is None, fingerprint=fingerprint
     )
+
+
+def is_key_usable(settings: Settings, fingerprint: bytes | None) -> bool:
+    """Whether `deployment_key` would succeed. This check creates no file."""
+    file = deployment_key_file(settings)
+    try:
+        if settings.database_url is None and fingerprint is None and not exists(file):
+            # The default folder is writable, because the embedded database runs in it.
+            return not settings.deployment_key_file or (file.parent.is_dir() and os.access(file.parent, os.W_OK))
+        load_deployment_key(file, make=False, fingerprint=fingerprint)
+    except (StartupError, OSError):
+        return False
+    return True
 
 
 async def load_key_at_start(settings: Settings, database: Database) -> DeploymentKey:

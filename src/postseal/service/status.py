@@ -26,10 +26,10 @@ from postseal.database.migrate import (
 )
 from postseal.database.pool import CANNOT_CONNECT, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
-from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
+from postseal.delivery.destination_secrets import is_key_usable, read_fingerprint
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
-from postseal.errors import StartupError, Unavailable
+from postseal.errors import Unavailable
 from postseal.feed.pusher import Pusher
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
@@ -430,14 +430,10 @@ async def check_key_files(settings: Settings, database: Database, keys: SigningK
         return await read_fingerprint(connection), await (await connection.execute(ACTIVE_KEYS, [limit])).fetchall()
 
     fingerprint, active = await database.transact(read, tenant=None)
-    try:
-        # An embedded database without secrets gets its key on first use. The probe must not create files.
-        if fingerprint is not None or settings.database_url is not None:
-            await asyncio.to_thread(deployment_key, settings, fingerprint)
-    except StartupError:
+    if not await asyncio.to_thread(is_key_usable, settings, fingerprint):
         raise Unavailable(
             "the deployment key is missing, unreadable or does not match the database: check `deployment_key_file`"
-        ) from None
+        )
     if not active or not isinstance(keys, PemFolder) or await asyncio.to_thread(keys.is_usable, active):
         return
     # The sampled keys may be the only ones without a file, so check all active keys.
