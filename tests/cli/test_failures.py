@@ -130,6 +130,16 @@ def test_a_change_warns_while_the_database_is_behind(on_database: Cli, access: A
     assert on_database("hold", "place", "acme", "case-2", "--reason", "a claim").err == ""
 
 
+def test_a_backup_of_a_database_that_is_behind_is_no_success(on_database: Cli, access: Access, tmp_path: Path) -> None:
+    """Regression: the daily timer counted a success, and deleted the earlier backups that had the lost changes."""
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO timelines (timeline, server) VALUES (1, 'another server')")
+    ran = on_database("backup", "--to", tmp_path / "behind")
+    assert (ran.code, "old primary" in ran.err, "sha256" in ran.out) == (3, True, True)
+    assert on_database("recover").code == 0
+    assert on_database("backup", "--to", tmp_path / "recovered").code == 0
+
+
 @pytest.mark.parametrize("sqlstate", ["42501", "55P03"], ids=["missing privilege", "lock timeout"])
 def test_a_change_succeeds_although_the_timeline_cannot_be_read(
     on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, sqlstate: str

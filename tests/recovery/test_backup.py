@@ -188,7 +188,7 @@ def test_a_backup_of_an_old_primary_warns(access: Access, tmp_path: Path, monkey
     seen.advance(began_at, ENDED)  # The service has seen a promoted standby.
     with reader(access, "ALTER ROLE {} BYPASSRLS", "GRANT pg_read_all_data TO {}") as login:
         back_up(login, tmp_path / "behind", warnings.append)
-    assert warnings == [backup.WENT_BACK]
+    assert warnings == [backup.MAY_LACK_CHANGES]
 
 
 def test_read_only_login_is_sufficient(access: Access, archive: Path):

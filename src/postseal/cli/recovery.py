@@ -42,7 +42,7 @@ from postseal.process import explaining_interruption, run_until_signal
 if TYPE_CHECKING:
     from postseal.recovery.verify import Progress, Report
 
-RESTORED_WITH_VIOLATIONS = 3
+DONE_BUT_INCOMPLETE = 3  # An exit code: the command has done its work, but the data needs a check.
 STREAM_COLUMNS = ("tenant", "project", "producer", "contiguousThrough", "highest", "replayFloor", "missing")
 WENT_BACK = (
     "A restore or failover was detected at {}. The latest changes may be lost.\n"
@@ -70,9 +70,12 @@ def backup_database(
     *,
     to: Annotated[Path, Option(metavar="FOLDER", parser=parse_folder, help="New folder for the archive.")],
 ) -> None:
-    """Write an archive of the database while the service runs. Key and password files are not included."""
+    """Write an archive of the database while the service runs. Key and password files are not included.
+
+    The exit code is 3 if the archive may lack recent changes, for example because the database is an old primary.
+    """
     from postseal.delivery.destination_secrets import deployment_key_file
-    from postseal.recovery.backup import back_up
+    from postseal.recovery.backup import MAY_LACK_CHANGES, back_up
     from postseal.registry.signing_keys import folder_of
 
     settings, archive = session.settings, to.expanduser().absolute()
@@ -104,6 +107,8 @@ def backup_database(
             print_record(result | {"rows": sum(manifest.rows.values())})
             echo("These files are not in the archive. Keep copies of them, and the SHA-256, in another place:")
             print_record(excluded)
+    if MAY_LACK_CHANGES in warnings:  # After a success, the daily timer deletes earlier backups.
+        raise Exit(DONE_BUT_INCOMPLETE)
 
 
 @command(app, "restore")
@@ -157,7 +162,7 @@ def restore_database(
                 echo("The archive has these violations:")
                 _print_report(report)
     if not report.holds:
-        raise Exit(RESTORED_WITH_VIOLATIONS)
+        raise Exit(DONE_BUT_INCOMPLETE)
 
 
 @command(app, "archive")

@@ -197,9 +197,9 @@ WHERE relkind = 'r' AND nspname !~ '^pg_' AND nspname NOT IN ('postseal', 'infor
   AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
 ORDER BY nspname
 """
-WENT_BACK = (
+MAY_LACK_CHANGES = (
     "this database was restored, has failed over, or is an old primary, so the archive may lack recent changes. "
-    "Keep earlier backups. If a newer primary exists, back up that server."
+    "Keep earlier backups. If a newer primary exists, back up that server. Otherwise run `postseal recover`."
 )
 
 
@@ -229,7 +229,7 @@ def back_up(access: Access, archive: Path, on_warning: Callable[[str], object] =
             with suppress(errors.ObjectNotInPrerequisiteState, errors.InsufficientPrivilege), connection.transaction():
                 connection.execute(SET_SEARCH_PATH)
                 if shows_rollback(connection.execute(READ_TIMELINE).fetchall()[0], seen):
-                    on_warning(WENT_BACK)
+                    on_warning(MAY_LACK_CHANGES)
         manifest = build_manifest(folder, version, server, taken_at, rows, sequences)
         exit_if_signalled()
         write_manifest(folder, manifest)
