@@ -271,8 +271,12 @@ class Inbox:
 
     def _run_charged(self, caller: VerifiedIdentity, check: Callable[..., T], *arguments: object) -> T:
         """Run a check and charge for its time, because some values take far longer than their size suggests."""
-        with self.limiter.charging_cpu(caller_key(caller), CPU_S_PER_PERMIT):
+        began_s = time.thread_time()
+        try:
             return check(*arguments)
+        finally:  # The context manager `charging_cpu` would cost more than most checks.
+            if permits := int((time.thread_time() - began_s) / CPU_S_PER_PERMIT):
+                self.limiter.charge(caller_key(caller), permits)
 
     async def _find_signer(self, caller: VerifiedIdentity, project: str, keyid: str) -> Signer:
         """Look up the key and the stream, only within the caller's tenant and device."""
