@@ -1,8 +1,8 @@
 """`make bench`: ingest over HTTP, compared with plain SQL in the same run.
 
 (a) pgbench runs `ingest.sql` on the same tables, with one transaction per envelope.
-(b) `load.c` sends pre-signed envelopes to two server processes, in batches of 100 and singly on 64 connections. Rate
-  limits, signature checks and auditing are on.
+(b) `load.c` sends pre-signed envelopes to two server processes, in batches of 100 and singly on 64 connections.
+  Signature checks and auditing are on. So is the rate limit, but it is raised.
 (c) The same batches use a custom kind with payloads of the same size.
 
 After a warm-up, each round runs a-b-c-a-b. Figures are medians over the rounds. `batch_ratio` and `single_ratio` are
@@ -49,6 +49,8 @@ CONNECTIONS = 64
 # The highest expected rate determines how many envelopes are signed in advance.
 MAX_BATCHED_PER_S = 14_000
 MAX_SINGLE_PER_S = 7_000
+RAISED_LIMIT = {"sync_permits_per_s": 100_000}
+"""On a fast machine, a device whose process has few connections would exceed the default rate limit."""
 
 KIND = "bench.state"
 """The name has the length of `task-status`, so that the payloads have the same size."""
@@ -93,7 +95,7 @@ def compare_sizes(folder: Path, size_bytes: int, seconds: float, rounds: int, wa
         "series": {"type": "array", "maxItems": size_bytes, "items": {"type": "number"}},
     }
     lines = min(BATCH, MAX_BATCH_BYTES // (2 * size_bytes))
-    with site(folder, "home", {"sync_permits_per_s": 100_000}) as measured_site:
+    with site(folder, "home", RAISED_LIMIT) as measured_site:
         with psycopg.connect(measured_site.access.owner) as owner:
             for kind in kinds.values():
                 schema = json.dumps(SCHEMA | {"properties": members | {"kind": {"const": kind}}})
@@ -121,7 +123,7 @@ def run(folder: Path, seconds: float, rounds: int, warm_up: float) -> dict[str, 
     kinds = folder / "kinds"
     kinds.mkdir()
     (kinds / f"{KIND}.json").write_text(json.dumps(SCHEMA))
-    with site(folder, "home", {"kinds_dir": kinds}) as measured_site:
+    with site(folder, "home", {"kinds_dir": kinds, **RAISED_LIMIT}) as measured_site:
         add_pgbench_streams(measured_site.access)
         bench = Bench(measured_site, enrolled(measured_site.access, [f"device-{n}" for n in range(CONNECTIONS)]))
         bench.batches(warm_up)
