@@ -130,7 +130,7 @@ def test_a_change_warns_while_the_database_is_behind(on_database: Cli, access: A
     assert on_database("hold", "place", "acme", "case-2", "--reason", "a claim").err == ""
 
 
-def test_a_backup_of_a_database_that_is_behind_is_no_success(on_database: Cli, access: Access, tmp_path: Path) -> None:
+def test_a_backup_of_a_database_that_is_behind_exits_with_3(on_database: Cli, access: Access, tmp_path: Path) -> None:
     """Regression: the daily timer counted a success, and deleted the earlier backups that had the lost changes."""
     with as_owner(access) as owner:
         owner.execute("INSERT INTO timelines (timeline, server) VALUES (1, 'another server')")

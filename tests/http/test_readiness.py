@@ -335,6 +335,9 @@ def test_an_unusable_deployment_key_fails_readiness_before_its_first_use(site: S
     file.touch(0o600)
     assert "deployment_key_file" in fault(site)
     file.unlink()
+    file.symlink_to(tmp_path / "unmounted" / "deployment.key")
+    assert "deployment_key_file" in fault(site)
+    file.unlink()
     assert not fault(site)
     assert not file.exists()
 

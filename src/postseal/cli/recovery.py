@@ -72,7 +72,7 @@ def backup_database(
 ) -> None:
     """Write an archive of the database while the service runs. Key and password files are not included.
 
-    The exit code is 3 if the archive may lack recent changes, for example because the database is an old primary.
+    The exit code is 3 if the command detects that the database is an old primary, or was restored and not recovered.
     """
     from postseal.delivery.destination_secrets import deployment_key_file
     from postseal.recovery.backup import MAY_LACK_CHANGES, back_up

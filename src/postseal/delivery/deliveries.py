@@ -477,7 +477,7 @@ def _view(delivery: Document) -> View:
     elif "why" in record:
         record["why"] = record["why"]["sentence"]
         if delivery["why"]["code"] == Wait.BACKING_OFF:
-            is_push = delivery["mode"] == "push"  # The reason of a pull delivery already has the advice.
+            is_push = delivery["mode"] == "push"  # For a pull delivery, `why` already has the advice.
             fix = _as_sentence((is_push and advise(code, status)) or "fix the cause")
             record["advice"] = f"{fix} Then skip the wait with `postseal delivery send-now`."
         elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":

@@ -106,7 +106,7 @@ def is_key_usable(settings: Settings, fingerprint: bytes | None) -> bool:
     """Whether `deployment_key` would succeed. This check creates no file."""
     file = deployment_key_file(settings)
     try:
-        if settings.database_url is None and fingerprint is None and not exists(file):
+        if settings.database_url is None and fingerprint is None and not os.path.lexists(file):
             # The default folder is writable, because the embedded database runs in it.
             return not settings.deployment_key_file or (file.parent.is_dir() and os.access(file.parent, os.W_OK))
         load_deployment_key(file, make=False, fingerprint=fingerprint)

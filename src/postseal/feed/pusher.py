@@ -532,7 +532,7 @@ async def settle(
         return None
 
     # Any status can mean that the batch is too large. A slow 502 or 503 is probably a gateway's timeout, not an outage.
-    is_too_many = result.status in (420, HTTPStatus.TOO_MANY_REQUESTS)  # These are no timeout, even if they are slow.
+    is_too_many = result.status in (420, HTTPStatus.TOO_MANY_REQUESTS)  # A slow 420 or 429 is not a timeout.
     is_unavailable = is_too_many or (was_quick and (result.throttled or result.status in OUTAGE_STATUSES))
     halving_failures = OUTAGE_FAILURES if is_unavailable else HALVING_FAILURES
     if failures >= halving_failures and items > 0 and result.code not in NOT_SENT:

@@ -199,7 +199,7 @@ ORDER BY nspname
 """
 MAY_LACK_CHANGES = (
     "this database was restored, has failed over, or is an old primary, so the archive may lack recent changes. "
-    "Keep earlier backups. If a newer primary exists, back up that server. Otherwise run `postseal recover`."
+    "Keep earlier backups. If a newer primary exists, back up that server. If none exists, run `postseal recover`."
 )
 
 

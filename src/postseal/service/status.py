@@ -432,7 +432,8 @@ async def check_key_files(settings: Settings, database: Database, keys: SigningK
     fingerprint, active = await database.transact(read, tenant=None)
     if not await asyncio.to_thread(is_key_usable, settings, fingerprint):
         raise Unavailable(
-            "the deployment key is missing, unreadable or does not match the database: check `deployment_key_file`"
+            "the deployment key is missing, unreadable or does not match the database: "
+            "check `deployment_key_file` and its folder"
         )
     if not active or not isinstance(keys, PemFolder) or await asyncio.to_thread(keys.is_usable, active):
         return

@@ -263,7 +263,7 @@ class Claims:
         if self.lost or self.downloads:
             self.size = 1  # A short `connected()` block ends before rule 10 applies.
         if (lost := self.lost) and self._post_briefly({"token": lost.request["token"], "release": True}):
-            self.lost = None
+            self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
         for project, download in self.downloads.copy().items():
             if not self._post_briefly({"token": download.claim.request["token"], "release": True, "only": [project]}):
                 return

@@ -307,7 +307,7 @@ class Receiver:
             self._keys.refresh()
             if self._settlements.unconfirmed:
                 self._settle([])
-            is_omitted = self._call.has_threads and self._claims.lost and self._claims.lost.listing
+            is_omitted = self._call.has_threads and (lost := self._claims.lost) and lost.listing
             if self._recover_claim() and not is_omitted:
                 repeats = 0
                 continue
