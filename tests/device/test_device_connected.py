@@ -389,7 +389,7 @@ def test_the_upkeep_gets_no_further_grace_period_on_a_silent_link(
     with ThreadPoolExecutor() as threads, connection:
         until(lambda: len(silent_requests) == 3)
         sender = connection._disconnects[0].__self__.sender  # Its own period ends at once.
-        monkeypatch.setattr(sender, "join", lambda wait_s=None: threading.Thread.join(sender, wait_s and 0))
+        monkeypatch.setattr(sender.finished, "wait", lambda _: threading.Event.wait(sender.finished, 0.01))
         threads.submit(pass_the_period)
         started_s = time.monotonic()
     assert time.monotonic() - started_s < 50
@@ -438,3 +438,32 @@ def test_an_interrupted_shutdown_ends_all_threads(
         threads.submit(interrupt)
     until(lambda: not new_threads())
     assert not device._store.is_stopping
+
+
+def test_sigterm_at_the_end_of_a_block_waits_for_the_handler(plane: Plane, home: Path):
+    """Regression: the first SIGTERM counted as a second one, so the handler was cut off and ran again."""
+    plane.deliver("sensor")
+    code = """
+import threading
+from postseal.device import background
+background.SHUTDOWN_GRACE_S = 600.0
+has_started, is_resumed, stop_receiver = threading.Event(), threading.Event(), background.Background._stop_receiver
+
+def note_second_stop(self, has_raised, active_s):
+    if has_raised:
+        is_resumed.set()
+    return stop_receiver(self, has_raised, active_s)
+
+def handle(command):
+    has_started.set()
+    device._background.draining.wait()
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    is_resumed.wait()
+
+background.Background._stop_receiver = note_second_stop
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
+with Device(home) as device, device.connected(handle):
+    has_started.wait()
+"""
+    run_program(home, code, exit_code=3)
+    assert plane.states("sensor") == ["delivered"]

@@ -70,8 +70,8 @@ class ConnectedBlock:
 class Background:
     """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
 
-    sender: threading.Thread
-    receiver: threading.Thread | None = None
+    sender: threading.Timer
+    receiver: threading.Timer | None = None
 
     def __init__(
         self, wakeup: threading.Lock, store: Store, workers: Callable[[], Workers], on_abort: Callable[[], None]
@@ -91,34 +91,43 @@ class Background:
         """Whether the block is still running in this process."""
         return self.pid == os.getpid() and not self.draining.is_set()
 
-    def start(self, step: Callable[[], bool]) -> threading.Thread:
+    def start(self, step: Callable[[], bool]) -> threading.Timer:
         """Repeat the step in a new thread. Raises Unreachable."""
         thread = start_timer(0, self._run, step)
         thread.name = "postseal"
         return thread
 
     def stop(self, has_raised: bool) -> None:
+        """End the threads in order. An interruption abandons them, unless it is the block's first SystemExit."""
+        try:
+            self._stop_in_order(has_raised)
+        except BaseException as error:
+            try:
+                if isinstance(error, SystemExit) and not has_raised:  # SIGTERM came just after the block's last line.
+                    self._stop_in_order(has_raised=True)
+            finally:
+                self.abandon()
+            raise
+        finally:
+            self._store.is_stopping = False
+
+    def _stop_in_order(self, has_raised: bool) -> None:
         """End the receiver, then the sender, then the upkeep."""
         active_s = time.monotonic()
         if has_raised:  # A command that still arrives is released, and keeps its attempt.
             self.draining.set()
-        try:
-            self._store.is_stopping = True
-            active_s = self._stop_receiver(has_raised, active_s)
-            self.flushing.set()
-            wake(self._wakeup)
-            self.sender.join(SHUTDOWN_GRACE_S)  # A link that was too slow for the receiver may still carry the events.
-            if self.sender.is_alive():
-                self.aborting.set()
-                self.sender.join()
-                self._on_abort()
-            upkeep = self._workers().upkeep
-            _join(upkeep.thread, lambda: upkeep.http, self._find_deadline_s(active_s), self.aborting.set)
-        except BaseException:
-            self.abandon()
-            raise
-        finally:
-            self._store.is_stopping = False
+        self._store.is_stopping = True
+        active_s = self._stop_receiver(has_raised, active_s)
+        self.flushing.set()
+        wake(self._wakeup)
+        _wait_for(self.sender, SHUTDOWN_GRACE_S)  # A link that was too slow for the receiver may still carry events.
+        if self.sender.is_alive():
+            self.aborting.set()
+            while self.sender.is_alive():
+                _wait_for(self.sender)
+            self._on_abort()
+        upkeep = self._workers().upkeep
+        _join(upkeep.thread, lambda: upkeep.http, self._find_deadline_s(active_s), self.aborting.set)
 
     def abandon(self) -> None:
         """Make the threads end by themselves, without waiting for them. Call this after Ctrl-C."""
@@ -143,11 +152,11 @@ class Background:
             if time.monotonic() > max(until_s, limit_s()):
                 workers().receiver.report_interruption("a `connected()` block ended")
                 break
-            thread.join(0.05)
+            _wait_for(thread)
         self.draining.set()
         workers().receiver.abort_downloads()
         while thread and thread.is_alive() and workers().receiver.is_handling:
-            thread.join(0.05)
+            _wait_for(thread)
             active_s = time.monotonic()
         if self.served.is_set():  # The commands must still be settled.
             until_s = max(self._find_deadline_s(active_s), limit_s())
@@ -264,8 +273,14 @@ def wake(wakeup: threading.Lock) -> None:
         wakeup.release()
 
 
+def _wait_for(thread: threading.Timer, timeout_s: float = 0.05) -> None:
+    """Like `thread.join`. In Python 3.11, a signal handler that raises in `join` marks a running thread as ended."""
+    if thread.is_alive() and thread.finished.wait(timeout_s):
+        thread.join()
+
+
 def _join(
-    thread: threading.Thread | None,
+    thread: threading.Timer | None,
     http: Callable[[], HttpClient],
     until_s: float,
     on_late: Callable[[], None] = lambda: None,
@@ -276,4 +291,4 @@ def _join(
             if http().connection.is_connecting or is_waiting_for_keyring(thread.ident):
                 break  # Neither wait can be aborted. The thread exits by itself afterwards.
         http().abort(only_long_poll=not is_late)
-        thread.join(0.05)
+        _wait_for(thread)
