@@ -15,6 +15,7 @@ from postseal.device import Command, Device, background
 from postseal.device.network import http
 from postseal.device.receiving import claims, receive
 from postseal.device.system import uptime_s
+from postseal.errors import Unreachable
 from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "zeus")
@@ -152,6 +153,27 @@ def test_a_stop_releases_the_command_although_the_receiver_is_connecting(
         may_end.set()
         until(lambda: not new_threads())
     assert queued == [("fresh", 9)]
+
+
+@pytest.mark.parametrize(("latency_s", "limit_s"), [(0.0, 1.0), (0.5, 3.0), (60.0, 4.0)])
+def test_a_release_gets_more_time_on_a_link_with_high_latency(
+    device: Device, monkeypatch: pytest.MonkeyPatch, latency_s: float, limit_s: float
+):
+    """Regression: a new TLS connection took longer than the limit, so every stop cost the command an attempt."""
+    monkeypatch.setattr(claims, "call_within", call := Mock(side_effect=Unreachable("too slow")))
+    device._workers.down.latency_s = latency_s
+    (claimer := device._workers.receiver._claims).lost = Mock(request={"token": "lost"})
+    claimer.release_missing()
+    assert [each.args[0] for each in call.call_args_list] == [limit_s]
+
+
+def test_a_late_response_to_one_release_does_not_prevent_the_others(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """A dead link must not delay the stop once for each project, so the releases end after three failures."""
+    monkeypatch.setattr(claims.Claims, "_post_briefly", Mock(side_effect=[False, True, False, False, True]))
+    claimer = device._workers.receiver._claims
+    claimer.downloads = {project: Mock(claim=Mock(request={"token": project})) for project in "abcde"}
+    claimer.release_missing()
+    assert list(claimer.downloads) == ["a", "c", "d", "e"]
 
 
 @pytest.mark.usefixtures("small_claims")

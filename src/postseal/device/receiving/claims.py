@@ -67,6 +67,9 @@ CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 ye
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
 STOP_WAIT_S: Final = 1.0  # How long a receiver that stops waits to end a long poll, or for each release.
+STOP_ROUND_TRIPS: Final = 4  # These add to STOP_WAIT_S, because each of those requests opens a TLS connection.
+MAX_STOP_LATENCY_S: Final = 0.75  # A longer round trip adds no more time. Docker kills a program after 10 s.
+RELEASE_FAILURES: Final = 3  # A release may work although its response is late. More failures suggest a dead link.
 SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
 FIRST_SHORT_POLLS_S: Final = 15.0  # The same after a single incident, which may have been a failover.
 DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
@@ -264,17 +267,20 @@ class Claims:
             self.size = 1  # A short `connected()` block ends before rule 10 applies.
         if (lost := self.lost) and self._post_briefly({"token": lost.request["token"], "release": True}):
             self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
+        failures = 0
         for project, download in self.downloads.copy().items():
-            if not self._post_briefly({"token": download.claim.request["token"], "release": True, "only": [project]}):
+            if self._post_briefly({"token": download.claim.request["token"], "release": True, "only": [project]}):
+                self.downloads.pop(project, None)
+            elif (failures := failures + 1) == RELEASE_FAILURES:
                 return
-            self.downloads.pop(project, None)
 
     def _post_briefly(self, request: dict[str, object]) -> bool:
         """Send a claim that leases nothing, and supersedes any long poll. Return whether it has worked in time."""
         self._number, self._is_poll_open = self._number + 1, False
+        limit_s = STOP_WAIT_S + STOP_ROUND_TRIPS * min(self._http.latency_s, MAX_STOP_LATENCY_S)
         with suppress(DeviceError, IdentityChanged), closing(HttpClient(self._http.session)) as http:
             http.may_repeat = False
-            response = call_within(STOP_WAIT_S, partial(http.post, CLAIM_PATH, request | {"number": self._number}))
+            response = call_within(limit_s, partial(http.post, CLAIM_PATH, request | {"number": self._number}))
             return not response.read(Claim).items  # With an outdated number, the service returns the leases instead.
         return False
 
