@@ -52,6 +52,15 @@ def test_a_bulk_change_needs_confirmation(on_database: Cli, monkeypatch: pytest.
     assert on_database("hold", "clear", "--yes").code == 2
 
 
+@pytest.mark.parametrize(
+    ("filters", "scope"), [((), ""), (("--device", "d2", "--role", "device"), " with role device and device d2")]
+)
+def test_a_bulk_revocation_names_its_filters(on_database: Cli, filters: tuple[str, ...], scope: str) -> None:
+    """Regression: the question was the same if the user had forgotten `--device`."""
+    ran = on_database("credential", "revoke", "acme", "--all", *filters)
+    assert ran.err.startswith(f"Revoke all credentials of tenant acme{scope}? [y/N]")
+
+
 def test_every_command_is_found_in_its_group(cli: Cli) -> None:
     """OPERATION_MODULES lists its group, and its usage names only fields of its request."""
     for each in load_operations():

@@ -27,7 +27,7 @@ from postseal.registry.fields import (
     doc,
     milliseconds,
 )
-from postseal.registry.operation import DEFAULT_LIMIT, ROWS_PER_STEP, Operator, operation
+from postseal.registry.operation import DEFAULT_LIMIT, ROWS_PER_STEP, Document, Operator, operation
 from postseal.wire.identity import generate_credential
 
 MAX_EXPIRED: Final = 200
@@ -351,12 +351,17 @@ LIMIT 1
 """
 
 
+def _ask_to_revoke(given: Document) -> str:
+    filters = " and ".join(f"{name} {given[name]}" for name in ("role", "project", "device") if given[name])
+    return f"Revoke all credentials of tenant {given['tenant']}{filters and f' with {filters}'}?"
+
+
 @operation(
     "POST",
     atomic=False,
     resumable=True,
     command="credential revoke TENANT --all",
-    confirm="Revoke all matching credentials of tenant {tenant}?",
+    confirm=_ask_to_revoke,
     show="{revoked} revoked",
 )
 async def revoke_credentials(operator: Operator, request: CredentialFilter) -> Revoked:
