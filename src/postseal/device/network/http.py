@@ -345,7 +345,8 @@ class HttpClient:
             refused.append(credential)
             self.session.switch_credential(credential)
         advice = (
-            f"The credential is probably revoked or expired. {NEW_CODE}"
+            "If all devices are affected, check that the service uses the right database."
+            f" Otherwise the credential is probably revoked or expired. {NEW_CODE}"
             " If a restore of the service has lost this device, omit --add-key."
             " If the credential is valid, check that no proxy changes the Authorization header."
         )
