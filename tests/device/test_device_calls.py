@@ -485,7 +485,9 @@ def test_previous_credential_is_tried_once(device: Device):
     device._store.write("UPDATE device SET credential = 'ps_new', credential_before = 'ps_old'")
     with listening(recording(requests, answer("401 X", problem("unauthenticated")))) as port:
         set_url(device, f"http://127.0.0.1:{port}")
-        with pytest.raises(NotEnrolled, match=r"right database.*Ask an operator for a code.* restore .* omit --add-key"):
+        with pytest.raises(
+            NotEnrolled, match=r"right database.*Ask an operator for a code.* restore .* omit --add-key"
+        ):
             device.sync()
     # The last request asks for a new credential with the key alone.
     assert [request.partition(b"Bearer ")[2][:6] for request in requests] == [b"ps_new", b"ps_old", b""]

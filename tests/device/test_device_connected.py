@@ -24,7 +24,7 @@ from postseal.device.receiving.receive import Receiver
 from postseal.device.sending import batches
 from postseal.errors import HomeUnusable, NotEnrolled
 from postseal.wire.identity import generate_credential
-from until import until
+from until import WAIT_LIMIT_S, until
 
 
 def arrived(plane: Plane, count: int) -> None:
@@ -376,7 +376,7 @@ def test_the_upkeep_gets_no_further_grace_period_on_a_silent_link(
     device: Device, silent_requests: list[bytes], monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: the receiver, the sender and the upkeep each got a period of their own, one after another."""
-    clock = SimpleNamespace(monotonic=time.monotonic, time_ns=time.time_ns)
+    clock = SimpleNamespace(monotonic=time.monotonic, sleep=time.sleep)
     monkeypatch.setattr(background, "time", clock)
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 50.0)
     monkeypatch.setattr("postseal.device.sending.sync.ROUND_S", 0.0)
@@ -385,11 +385,10 @@ def test_the_upkeep_gets_no_further_grace_period_on_a_silent_link(
         until(lambda: device._store.is_stopping)
         clock.monotonic = lambda: time.monotonic() + 50
 
-    connection: Any = device.connected(print)
-    with ThreadPoolExecutor() as threads, connection:
+    wait_for = background._wait_for  # The sender's own period ends at once.
+    monkeypatch.setattr(background, "_wait_for", lambda thread, s=0.05: wait_for(thread, 0 if s == 50 else s))
+    with ThreadPoolExecutor() as threads, device.connected(print):
         until(lambda: len(silent_requests) == 3)
-        sender = connection._disconnects[0].__self__.sender  # Its own period ends at once.
-        monkeypatch.setattr(sender.finished, "wait", lambda _: threading.Event.wait(sender.finished, 0.01))
         threads.submit(pass_the_period)
         started_s = time.monotonic()
     assert time.monotonic() - started_s < 50
@@ -399,7 +398,7 @@ def test_a_receiver_that_uses_up_its_grace_period_leaves_time_for_the_upload(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: the block aborted the upload as soon as it had given up on a claim."""
-    clock, may_upload = SimpleNamespace(monotonic=time.monotonic, time_ns=time.time_ns), threading.Event()
+    clock, may_upload = SimpleNamespace(monotonic=time.monotonic, sleep=time.sleep), threading.Event()
     monkeypatch.setattr(background, "time", clock)
     monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 50.0)
     monkeypatch.setattr(background, "wake", lambda _: device._store.is_stopping and may_upload.set())
@@ -467,3 +466,14 @@ with Device(home) as device, device.connected(handle):
 """
     run_program(home, code, exit_code=3)
     assert plane.states("sensor") == ["delivered"]
+
+
+def test_a_block_that_the_interpreter_ends_does_not_hang_the_exit(home: Path):
+    """The interpreter closes a suspended generator after it has frozen the daemon threads, so they never end."""
+    code = """
+def stay_connected():
+    with Device(home).connected():
+        yield
+next(sys.modules.setdefault("held", stay_connected()))
+"""
+    run_program(home, code, timeout=WAIT_LIMIT_S)

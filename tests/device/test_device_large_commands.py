@@ -155,25 +155,24 @@ def test_a_stop_releases_the_command_although_the_receiver_is_connecting(
     assert queued == [("fresh", 9)]
 
 
-@pytest.mark.parametrize(("latency_s", "limit_s"), [(0.0, 1.0), (0.5, 3.0), (60.0, 4.0)])
-def test_a_release_gets_more_time_on_a_link_with_high_latency(
-    device: Device, monkeypatch: pytest.MonkeyPatch, latency_s: float, limit_s: float
+@pytest.mark.parametrize(("latency_s", "limits_s"), [(0.0, [1, 1, 1]), (0.5, [3, 2]), (60.0, [5])])
+def test_the_releases_at_a_stop_adapt_to_the_latency_within_five_seconds(
+    device: Device, monkeypatch: pytest.MonkeyPatch, latency_s: float, limits_s: list[float]
 ):
-    """Regression: a new TLS connection took longer than the limit, so every stop cost the command an attempt."""
-    monkeypatch.setattr(claims, "call_within", call := Mock(side_effect=Unreachable("too slow")))
+    """Regression: a new TLS connection used up the limit, and one late response cancelled the other releases."""
+    waits_s = list[float]()
+
+    def time_out(limit_s: float, _request: object) -> None:
+        waits_s.append(limit_s)
+        raise Unreachable("too slow")
+
+    monkeypatch.setattr(claims, "call_within", time_out)
+    monkeypatch.setattr(claims, "uptime_s", lambda: sum(waits_s))
     device._workers.down.latency_s = latency_s
-    (claimer := device._workers.receiver._claims).lost = Mock(request={"token": "lost"})
-    claimer.release_missing()
-    assert [each.args[0] for each in call.call_args_list] == [limit_s]
-
-
-def test_a_late_response_to_one_release_does_not_prevent_the_others(device: Device, monkeypatch: pytest.MonkeyPatch):
-    """A dead link must not delay the stop once for each project, so the releases end after three failures."""
-    monkeypatch.setattr(claims.Claims, "_post_briefly", Mock(side_effect=[False, True, False, False, True]))
     claimer = device._workers.receiver._claims
-    claimer.downloads = {project: Mock(claim=Mock(request={"token": project})) for project in "abcde"}
+    claimer.downloads = {project: Mock(claim=Mock(request={"token": project})) for project in "abc"}
     claimer.release_missing()
-    assert list(claimer.downloads) == ["a", "c", "d", "e"]
+    assert waits_s == limits_s
 
 
 @pytest.mark.usefixtures("small_claims")

@@ -1,6 +1,8 @@
 """The threads of a `connected()` block: they send and receive until the block ends, and then stop in order."""
 
+import math
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -21,6 +23,7 @@ from postseal.device.workers import Workers, log_internal
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Unavailable, Unreachable
 
 POLL_S: Final = 1.0  # How often a connected device looks for events from other processes.
+THREAD_POLL_S: Final = 0.005
 IDLE_SYNC_S: Final = 60.0
 ERROR_PAUSE_S: Final = 60.0  # The longest pause after an error that may need a person.
 DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
@@ -70,8 +73,8 @@ class ConnectedBlock:
 class Background:
     """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
 
-    sender: threading.Timer
-    receiver: threading.Timer | None = None
+    sender: threading.Thread
+    receiver: threading.Thread | None = None
 
     def __init__(
         self, wakeup: threading.Lock, store: Store, workers: Callable[[], Workers], on_abort: Callable[[], None]
@@ -91,14 +94,14 @@ class Background:
         """Whether the block is still running in this process."""
         return self.pid == os.getpid() and not self.draining.is_set()
 
-    def start(self, step: Callable[[], bool]) -> threading.Timer:
+    def start(self, step: Callable[[], bool]) -> threading.Thread:
         """Repeat the step in a new thread. Raises Unreachable."""
         thread = start_timer(0, self._run, step)
         thread.name = "postseal"
         return thread
 
     def stop(self, has_raised: bool) -> None:
-        """End the threads in order. An interruption abandons them, unless it is the block's first SystemExit."""
+        """End the threads in order. An interruption abandons them, except for one SystemExit after a normal end."""
         try:
             self._stop_in_order(has_raised)
         except BaseException as error:
@@ -121,10 +124,9 @@ class Background:
         self.flushing.set()
         wake(self._wakeup)
         _wait_for(self.sender, SHUTDOWN_GRACE_S)  # A link that was too slow for the receiver may still carry events.
-        if self.sender.is_alive():
+        if _is_running(self.sender):
             self.aborting.set()
-            while self.sender.is_alive():
-                _wait_for(self.sender)
+            _wait_for(self.sender, math.inf)
             self._on_abort()
         upkeep = self._workers().upkeep
         _join(upkeep.thread, lambda: upkeep.http, self._find_deadline_s(active_s), self.aborting.set)
@@ -148,21 +150,21 @@ class Background:
             return self.served.is_set() and (has_raised or not workers().receiver.finish_downloads())
 
         thread, workers, until_s = self.receiver, self._workers, active_s + SHUTDOWN_GRACE_S
-        while thread and thread.is_alive() and not has_first_commands():
+        while _is_running(thread) and not has_first_commands():
             if time.monotonic() > max(until_s, limit_s()):
                 workers().receiver.report_interruption("a `connected()` block ended")
                 break
             _wait_for(thread)
         self.draining.set()
         workers().receiver.abort_downloads()
-        while thread and thread.is_alive() and workers().receiver.is_handling:
+        while _is_running(thread) and workers().receiver.is_handling:
             _wait_for(thread)
             active_s = time.monotonic()
         if self.served.is_set():  # The commands must still be settled.
             until_s = max(self._find_deadline_s(active_s), limit_s())
         _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s)
         if thread and self.pid == os.getpid():  # A forked child must leave the commands to its parent.
-            workers().receiver.release_missing(is_call_abandoned=thread.is_alive())
+            workers().receiver.release_missing(is_call_abandoned=_is_running(thread))
         return active_s
 
     def _find_deadline_s(self, active_s: float) -> float:
@@ -273,19 +275,25 @@ def wake(wakeup: threading.Lock) -> None:
         wakeup.release()
 
 
-def _wait_for(thread: threading.Timer, timeout_s: float = 0.05) -> None:
-    """Like `thread.join`. In Python 3.11, a signal handler that raises in `join` marks a running thread as ended."""
-    if thread.is_alive() and thread.finished.wait(timeout_s):
-        thread.join()
+def _is_running(thread: threading.Thread | None) -> bool:
+    """In Python 3.11, a signal handler that raises in `is_alive` or `join` marks a running thread as ended."""
+    return not sys.is_finalizing() and thread in threading.enumerate()  # A frozen daemon thread stays in that list.
+
+
+def _wait_for(thread: threading.Thread | None, timeout_s: float = 0.05) -> None:
+    """Wait until the thread has ended or the time has passed. A signal could leave an Event's lock held."""
+    until_s = time.monotonic() + timeout_s
+    while _is_running(thread) and time.monotonic() < until_s:
+        time.sleep(THREAD_POLL_S)
 
 
 def _join(
-    thread: threading.Timer | None,
+    thread: threading.Thread | None,
     http: Callable[[], HttpClient],
     until_s: float,
     on_late: Callable[[], None] = lambda: None,
 ) -> None:
-    while thread and thread.is_alive():
+    while thread and _is_running(thread):
         if is_late := time.monotonic() > until_s:
             on_late()
             if http().connection.is_connecting or is_waiting_for_keyring(thread.ident):

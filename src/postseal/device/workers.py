@@ -144,7 +144,7 @@ class _Upkeep:
 
     def __init__(self, http: HttpClient) -> None:
         self.http, self.has_found_work = http, False
-        self.thread: threading.Timer | None = None
+        self.thread: threading.Thread | None = None
         self._wait_s = UPKEEP_WAIT_S
 
     def start(self, steps: Sequence[Callable[[], object]], stop: threading.Event, *, waits: bool = False) -> None:

@@ -67,9 +67,8 @@ CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 ye
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
 STOP_WAIT_S: Final = 1.0  # How long a receiver that stops waits to end a long poll, or for each release.
-STOP_ROUND_TRIPS: Final = 4  # These add to STOP_WAIT_S, because each of those requests opens a TLS connection.
-MAX_STOP_LATENCY_S: Final = 0.75  # A longer round trip adds no more time. Docker kills a program after 10 s.
-RELEASE_FAILURES: Final = 3  # A release may work although its response is late. More failures suggest a dead link.
+STOP_ROUND_TRIPS: Final = 4  # Each wait is longer by this many round trips, because it needs a new TLS connection.
+STOP_WAITS: Final = 5  # All releases together get this multiple of STOP_WAIT_S, so that a dead link ends the stop soon.
 SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
 FIRST_SHORT_POLLS_S: Final = 15.0  # The same after a single incident, which may have been a failover.
 DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
@@ -259,25 +258,28 @@ class Claims:
         """Try to supersede an abandoned long poll. A gateway may keep it open, and its leases would then be lost."""
         if not self._is_poll_open:
             return
-        self._post_briefly({"only": []})
+        self._post_briefly({"only": []}, STOP_WAITS * STOP_WAIT_S)
 
     def release_missing(self) -> None:
         """Try to release the commands of a lost claim and of unfinished downloads, so that they keep their attempts."""
         if self.lost or self.downloads:
             self.size = 1  # A short `connected()` block ends before rule 10 applies.
-        if (lost := self.lost) and self._post_briefly({"token": lost.request["token"], "release": True}):
-            self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
-        failures = 0
-        for project, download in self.downloads.copy().items():
-            if self._post_briefly({"token": download.claim.request["token"], "release": True, "only": [project]}):
-                self.downloads.pop(project, None)
-            elif (failures := failures + 1) == RELEASE_FAILURES:
-                return
+        ends_s = uptime_s() + STOP_WAITS * STOP_WAIT_S
 
-    def _post_briefly(self, request: dict[str, object]) -> bool:
+        def release(claim: _SentClaim, **selection: object) -> bool:
+            request, left_s = {"token": claim.request["token"], "release": True, **selection}, ends_s - uptime_s()
+            return left_s > 0 and self._post_briefly(request, left_s)
+
+        if (lost := self.lost) and release(lost):
+            self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
+        for project, download in self.downloads.copy().items():
+            if release(download.claim, only=[project]):  # After a failure, go on: only the response may be late.
+                self.downloads.pop(project, None)
+
+    def _post_briefly(self, request: dict[str, object], max_s: float) -> bool:
         """Send a claim that leases nothing, and supersedes any long poll. Return whether it has worked in time."""
         self._number, self._is_poll_open = self._number + 1, False
-        limit_s = STOP_WAIT_S + STOP_ROUND_TRIPS * min(self._http.latency_s, MAX_STOP_LATENCY_S)
+        limit_s = min(STOP_WAIT_S + STOP_ROUND_TRIPS * self._http.latency_s, max_s)
         with suppress(DeviceError, IdentityChanged), closing(HttpClient(self._http.session)) as http:
             http.may_repeat = False
             response = call_within(limit_s, partial(http.post, CLAIM_PATH, request | {"number": self._number}))
