@@ -175,6 +175,20 @@ def test_the_releases_at_a_stop_adapt_to_the_latency_within_five_seconds(
     assert waits_s == limits_s
 
 
+def test_a_release_keeps_a_claim_that_was_lost_meanwhile(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """The stop can release while an abandoned receiver still runs. That receiver must find its own lost claim."""
+    claimer, newer = device._workers.receiver._claims, Mock()
+
+    def lose_another(*_: object) -> bool:
+        claimer.lost = newer
+        return True
+
+    monkeypatch.setattr(claimer, "_post_briefly", lose_another)
+    claimer.lost = Mock(request={"token": "earlier"})
+    claimer.release_missing()
+    assert claimer.lost is newer
+
+
 @pytest.mark.usefixtures("small_claims")
 def test_a_short_block_waits_for_a_large_command_although_another_has_run(
     plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
