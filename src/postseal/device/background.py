@@ -276,12 +276,15 @@ def wake(wakeup: threading.Lock) -> None:
 
 
 def _is_running(thread: threading.Thread | None) -> bool:
-    """In Python 3.11, a signal handler that raises in `is_alive` or `join` marks a running thread as ended."""
+    """Whether the thread can still run.
+
+    In Python 3.11, `is_alive` and `join` mark a running thread as ended if a signal handler raises in them.
+    """
     return not sys.is_finalizing() and thread in threading.enumerate()  # A frozen daemon thread stays in that list.
 
 
 def _wait_for(thread: threading.Thread | None, timeout_s: float = 0.05) -> None:
-    """Wait until the thread has ended or the time has passed. A signal could leave an Event's lock held."""
+    """Wait until the thread has ended or the time has passed. Poll, because a signal can leave an Event locked."""
     until_s = time.monotonic() + timeout_s
     while _is_running(thread) and time.monotonic() < until_s:
         time.sleep(THREAD_POLL_S)
