@@ -41,7 +41,7 @@ from bench.rig import (
     workspace,
 )
 from postseal.database.access import Access
-from postseal.database.embedded import find_binaries
+from postseal.database.postmaster import find_binaries
 from postseal.ingest.receive import MAX_BATCH_BYTES
 
 PGBENCH_STREAMS = 64

@@ -25,8 +25,10 @@ from databases import Recycler, copied, empty_database, in_database
 from fleet import kept_connections
 from made_home import ROLES, ROOT_VARIABLE, only_one, put_made_home
 from postseal.database.access import Access
-from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives, start_or_join
+from postseal.database.data_dir import Home
+from postseal.database.embedded import start_or_join
 from postseal.database.pool import conninfo_for
+from postseal.database.postmaster import BUFFERS_VARIABLE, server_lives
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.logs import Throttle
 from postseal.process import _Signals, list_stop_signals

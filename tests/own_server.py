@@ -14,8 +14,10 @@ import structlog
 
 from made_home import ROLES, ROOT_VARIABLE, put_made_home
 from postseal.database.access import Access
-from postseal.database.embedded import EmbeddedServer, Home, recorded_pid, server_lives, start_or_join, stop_postmaster
+from postseal.database.data_dir import Home
+from postseal.database.embedded import EmbeddedServer, start_or_join
 from postseal.database.pool import conninfo_for
+from postseal.database.postmaster import recorded_pid, server_lives, stop_postmaster
 
 
 @dataclass

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import psycopg
 
-from postseal.database.embedded import find_binaries
+from postseal.database.postmaster import find_binaries
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from ran import Cli
 from fleet import Device, as_owner, enrol, issue
 from postseal.cli.output import one_line_errors
 from postseal.database.access import Access
-from postseal.database.embedded import open_home
+from postseal.database.data_dir import open_home
 from postseal.database.migrate import migrations
 from postseal.errors import Unavailable
 from postseal.service.compose import running_service

@@ -23,8 +23,8 @@ from postseal.cli import SecretFilter
 from postseal.cli.output import one_line_errors
 from postseal.database import migrate
 from postseal.database.access import Access
-from postseal.database.embedded import MAX_CONNECTIONS
 from postseal.database.pool import Database, Part, connect
+from postseal.database.postmaster import MAX_CONNECTIONS
 from postseal.service.compose import connections_per_process
 from postseal.settings import Settings
 

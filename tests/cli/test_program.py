@@ -19,7 +19,7 @@ from made_home import put_made_home
 from postseal.cli.program import NOUNS, VERBS
 from postseal.cli.supervisor import CHILD_PROGRAM
 from postseal.database.access import Access
-from postseal.database.embedded import Home
+from postseal.database.data_dir import Home
 from until import until
 
 

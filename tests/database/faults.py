@@ -15,9 +15,10 @@ from structlog.testing import CapturingLogger
 
 from disks import mounted
 from fleet import Device, enrol, stored
-from postseal.database import embedded
+from postseal.database import postmaster
 from postseal.database.access import Access, open_access
-from postseal.database.embedded import Home, living_pid
+from postseal.database.data_dir import Home
+from postseal.database.postmaster import living_pid
 from postseal.errors import Reason, Receipt, Refused, Unavailable
 from postseal.service.compose import Service, running_service
 from postseal.settings import load_settings
@@ -30,7 +31,7 @@ SENDERS = 4
 
 def short_steps() -> tuple[tuple[signal.Signals, float], ...]:
     """Return the steps that stop a stuck server, with shorter timeouts for all but the last."""
-    return tuple((step, 10 if step is signal.SIGKILL else 0.5) for step, _ in embedded.STUCK_STEPS_SECONDS)
+    return tuple((step, 10 if step is signal.SIGKILL else 0.5) for step, _ in postmaster.STUCK_STEPS_SECONDS)
 
 
 class Log:

@@ -15,7 +15,9 @@ import structlog
 from psycopg.conninfo import make_conninfo
 
 from made_home import ROOT_VARIABLE
-from postseal.database.embedded import EmbeddedServer, Home, server_lives, start_or_join, stop_postmaster
+from postseal.database.data_dir import Home
+from postseal.database.embedded import EmbeddedServer, start_or_join
+from postseal.database.postmaster import server_lives, stop_postmaster
 
 WAIT_SECONDS = 30
 

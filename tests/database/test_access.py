@@ -21,7 +21,7 @@ from fleet import as_owner
 from made_home import put_made_home
 from postseal.database import session
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, open_access
-from postseal.database.embedded import home_of
+from postseal.database.data_dir import home_of
 from postseal.database.pool import Part, connect, conninfo_for
 from postseal.database.session import explain_connect_error
 from postseal.delivery.destination_secrets import deployment_key_file

@@ -25,7 +25,6 @@ from fleet import as_owner, enrol
 from own_server import own_server
 from postseal.database import migrate as module
 from postseal.database.access import Access
-from postseal.database.embedded import FOLDER_VARIABLE, SYSTEM_ROOT
 from postseal.database.migrate import (
     Migration,
     migrate,
@@ -35,6 +34,7 @@ from postseal.database.migrate import (
     schema_version,
 )
 from postseal.database.pool import Part
+from postseal.database.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
 from postseal.errors import StartupError
 from postseal.recovery.verify import verify
 from postseal.service.compose import running_service

@@ -22,9 +22,11 @@ from structlog.testing import capture_logs
 from disks import build_sync_shim, in_own_namespace
 from fleet import as_owner
 from made_home import put_made_home
-from postseal.database import embedded
+from postseal.database import embedded, postmaster
 from postseal.database.access import Access
-from postseal.database.embedded import MIB, Disk, Home, living_pid, open_home, server_lives
+from postseal.database.data_dir import Home, open_home
+from postseal.database.embedded import Disk
+from postseal.database.postmaster import MIB, living_pid, server_lives
 from postseal.errors import StartupError, Unavailable
 from until import until
 
@@ -50,7 +52,7 @@ def home(folder: Path) -> Iterator[Path]:
 
 @pytest.fixture(autouse=True)
 def fast_monitor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(embedded, "STUCK_STEPS_SECONDS", short_steps())
+    monkeypatch.setattr(postmaster, "STUCK_STEPS_SECONDS", short_steps())
     monkeypatch.setattr(embedded, "CHECK_SECONDS", 0.05)
     previous = signal.signal(signal.SIGTERM, lambda *_: None)  # the monitor signals its own process
     yield
@@ -147,7 +149,7 @@ def test_a_busy_backend_does_not_hide_that_the_server_was_killed(home: Path, mon
 def test_only_the_directorys_own_postgres_processes_count_as_orphans(folder: Path, home: Path):
     other = open_home(folder / "other")
     with start(home), other.lock_file("server"):
-        assert embedded._find_orphans(other) == set()
+        assert postmaster.find_orphans(other) == set()
 
 
 def test_the_error_for_a_moved_directory_warns_of_an_empty_database(folder: Path):
@@ -252,7 +254,7 @@ def test_a_server_of_a_moved_directory_leaves_its_successor_alone(folder: Path, 
         with start(home) as successor:
             control = (home / "data/global/pg_control").read_bytes()
             assert old.release()
-            assert not embedded.server_lives(moved)
+            assert not postmaster.server_lives(moved)
             assert (home / "data/global/pg_control").read_bytes() == control
             assert query(successor, "SELECT 1") == [(1,)]
 
@@ -295,7 +297,7 @@ def test_new_sessions_survive_a_logout_that_deletes_shared_memory_files(home: Pa
 
 def test_the_holder_of_a_deleted_directory_does_not_stop_its_successor(home: Path):
     with start(home) as old:
-        assert embedded.stop_postmaster(Home(home))
+        assert postmaster.stop_postmaster(Home(home))
         shutil.rmtree(home)
         put_made_home(home)
         with start(home) as successor:
@@ -370,12 +372,12 @@ def test_a_long_server_log_is_rotated(home: Path, monkeypatch: pytest.MonkeyPatc
     older = paths.log_file.with_name("postgres.log.1")
     if not can_copy:
         older.mkdir()
-    monkeypatch.setattr(embedded, "MAX_LOG_BYTES", 50_000)
+    monkeypatch.setattr(postmaster, "MAX_LOG_BYTES", 50_000)
     query(server, "DO $$ BEGIN RAISE LOG '%', repeat('earlier', 10000); END $$")
     with embedded.monitor(paths, Disk(paths, min_free_bytes=0, log=log), log):
         until(lambda: "earlier" not in paths.log_file.read_text())
     query(server, "DO $$ BEGIN RAISE LOG 'later'; END $$")
-    embedded.rotate_log(paths)
+    postmaster.rotate_log(paths)
     server.release()
     assert "later" in paths.log_file.read_text()
     assert "\0" not in paths.log_file.read_text()

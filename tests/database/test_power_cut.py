@@ -17,10 +17,11 @@ import pytest
 from faults import Log, loaded_service, missing
 from holders import own_folder, start, stop_servers_in
 
-from postseal.database import embedded
+from postseal.database import postmaster
 from postseal.database.access import WriteGate
-from postseal.database.embedded import Home, living_pid
+from postseal.database.data_dir import Home
 from postseal.database.pool import conninfo_for
+from postseal.database.postmaster import living_pid
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio]
 
@@ -92,6 +93,6 @@ async def test_acknowledged_envelopes_survive_a_power_cut(folder: Path):
 
 async def test_a_power_cut_without_fsync_loses_envelopes(folder: Path, monkeypatch: pytest.MonkeyPatch):
     """Shows that the simulated power cut is effective."""
-    monkeypatch.setitem(embedded.SETTINGS, "fsync", "off")
+    monkeypatch.setitem(postmaster.SETTINGS, "fsync", "off")
     monkeypatch.setattr(WriteGate, "find_blocker", lambda _: None)  # The service would refuse the envelopes.
     assert await lost_by_power_cut(folder) >= ENVELOPES // 2

@@ -19,7 +19,8 @@ from fleet import as_owner
 from own_server import own_server
 from postseal.database import access as module
 from postseal.database.access import Access, Reaper, open_access
-from postseal.database.embedded import Disk, Home
+from postseal.database.data_dir import Home
+from postseal.database.embedded import Disk
 from postseal.database.migrate import migrate
 from postseal.database.pool import Part, connect
 from postseal.private_files import replace_private

@@ -16,7 +16,8 @@ from typed import Typed, commands, shell, staged
 from made_home import put_made_home
 from ports import free_port
 from postseal.cli.own_device import parser
-from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives
+from postseal.database.data_dir import Home
+from postseal.database.postmaster import BUFFERS_VARIABLE, server_lives
 from postseal.settings import Settings
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from until import until

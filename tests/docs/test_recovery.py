@@ -14,7 +14,8 @@ from programs import BIN
 from typed import Typed, blocks_of, commands, shell, staged
 
 from ports import free_port
-from postseal.database.embedded import Home, server_lives, stop_postmaster
+from postseal.database.data_dir import Home
+from postseal.database.postmaster import server_lives, stop_postmaster
 
 PAGE = (tables.DOCS / "recovery.md").read_text()
 STAGED = staged(PAGE, "recovery.md")

@@ -8,7 +8,7 @@ from psycopg import sql
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.embedded import find_binaries
+from postseal.database.postmaster import find_binaries
 
 ROWS = sql.SQL("SELECT t::text FROM postseal.{} AS t ORDER BY 1")
 

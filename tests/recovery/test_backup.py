@@ -22,8 +22,9 @@ from disks import in_own_namespace, mounted
 from fleet import as_owner, enrol, locked_stream
 from outgoing import new_destination
 from postseal.database.access import Access
-from postseal.database.embedded import MIB, try_lock
+from postseal.database.data_dir import try_lock
 from postseal.database.migrate import SET_OPTION_VERSION, migrations, read_passwords
+from postseal.database.postmaster import MIB
 from postseal.database.wal_positions import ENDED, Positions
 from postseal.delivery.failover import BEGIN_TIMELINE
 from postseal.errors import ArchiveError, StartupError

@@ -17,8 +17,8 @@ from fleet import local_operator
 from outgoing import new_tenant
 from own_server import own_server
 from postseal.database.access import Access
-from postseal.database.embedded import find_binaries
 from postseal.database.pool import Database, Part
+from postseal.database.postmaster import find_binaries
 from postseal.errors import AdminError
 from postseal.recovery import fences
 from postseal.recovery.backup import back_up, restore

@@ -15,7 +15,7 @@ from fleet import enrol
 from outgoing import new_tenant
 from own_server import own_server
 from postseal.database.access import Access
-from postseal.database.embedded import FOLDER_VARIABLE, SYSTEM_ROOT
+from postseal.database.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
 from postseal.recovery.backup import back_up, restore
 from postseal.recovery.cells import number_cell
 from postseal.settings import Settings

@@ -17,7 +17,7 @@ from typer import Argument, BadParameter, Option, Typer
 from postseal import logs
 from postseal.cli.output import Record, one_line_errors, print_json, print_record, say
 from postseal.database.access import Access, open_access
-from postseal.database.embedded import Home, home_of
+from postseal.database.data_dir import Home, home_of
 from postseal.database.pool import Database, Part, conninfo_for
 from postseal.errors import StartupError
 from postseal.private_files import exists

@@ -32,7 +32,7 @@ from postseal.cli.output import (
 )
 from postseal.cli.program import parse_folder, parse_location
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, limiting_wait
-from postseal.database.embedded import Home, home_of, make_data_folder
+from postseal.database.data_dir import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, reset_role_settings, restore_grants
 from postseal.database.pool import Part
 from postseal.errors import StartupError, StorageError

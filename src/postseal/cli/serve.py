@@ -33,8 +33,9 @@ from postseal.cli.output import (
 )
 from postseal.cli.program import parse_text
 from postseal.database.access import Access
-from postseal.database.embedded import MAX_CONNECTIONS, home_of
+from postseal.database.data_dir import home_of
 from postseal.database.pool import Database, Part
+from postseal.database.postmaster import MAX_CONNECTIONS
 from postseal.errors import StartupError
 from postseal.process import (
     allow_open_files,

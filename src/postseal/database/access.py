@@ -20,7 +20,8 @@ import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, refuse_dangling_link, start_or_join
+from postseal.database.data_dir import Home, home_of, refuse_dangling_link
+from postseal.database.embedded import Disk, monitor, start_or_join
 from postseal.database.migrate import (
     Migration,
     check_durability,
@@ -30,6 +31,7 @@ from postseal.database.migrate import (
     require_current_schema,
 )
 from postseal.database.pool import Database, Part, connect, conninfo_for
+from postseal.database.postmaster import MIB
 from postseal.database.session import (
     KEEP_CATALOG_PATH,
     SERVER_FULL,

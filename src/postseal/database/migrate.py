@@ -17,7 +17,7 @@ from typing import LiteralString, cast
 import psycopg
 from psycopg import sql
 
-from postseal.database.embedded import make_data_folder
+from postseal.database.data_dir import make_data_folder
 from postseal.database.pool import Part
 from postseal.database.transaction import (
     HAS_STANDBY,

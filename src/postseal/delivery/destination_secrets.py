@@ -20,7 +20,7 @@ from psycopg import sql
 from psycopg.errors import InsufficientPrivilege
 
 from postseal.correlation import new_correlation_id
-from postseal.database.embedded import home_of
+from postseal.database.data_dir import home_of
 from postseal.database.migrate import limit_waits
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import SET_SEARCH_PATH

@@ -31,7 +31,7 @@ from psycopg.errors import DataError, DeadlockDetected, LockNotAvailable
 
 from postseal.database import clock
 from postseal.database.access import Access
-from postseal.database.embedded import try_lock
+from postseal.database.data_dir import try_lock
 from postseal.database.migrate import migrations
 from postseal.database.pool import connect, describe_error
 from postseal.database.transaction import SET_PLANS, Connection

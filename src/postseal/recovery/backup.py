@@ -36,7 +36,7 @@ from psycopg import errors, sql
 from psycopg.abc import Buffer
 
 from postseal.database.access import Access, connect_at_startup, limiting_wait
-from postseal.database.embedded import try_lock
+from postseal.database.data_dir import try_lock
 from postseal.database.migrate import (
     FIND_RESTORE_MARKER,
     RESTORE_MARKER,

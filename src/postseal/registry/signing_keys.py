@@ -25,7 +25,7 @@ import structlog
 from msgspec import UNSET
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.embedded import home_of
+from postseal.database.data_dir import home_of
 from postseal.database.pool import Connection, Database
 from postseal.errors import AdminError, PostsealError, Reason, Refused, TenantFenced, Unavailable
 from postseal.limits import Cache
