@@ -59,6 +59,14 @@ def fault(site: Site) -> str:
     return site.ask(get("/readyz")).document.get("detail", "")
 
 
+REINDEX_LARGE_PAYLOADS = """
+SET LOCAL ROLE NONE;
+DO $$ BEGIN
+    EXECUTE 'REINDEX TABLE ' || (SELECT reltoastrelid::regclass FROM pg_class WHERE oid = 'payloads'::regclass);
+END $$
+"""
+
+
 def test_a_lock_that_blocks_requests_fails_readiness_until_it_ends(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     impatient = status.LOCK_TABLES.replace("1..20", "1..1").replace("BEGIN", "BEGIN SET LOCAL lock_timeout = 100;", 1)
     with as_owner(site.access) as owner:
@@ -71,6 +79,7 @@ def test_a_lock_that_blocks_requests_fails_readiness_until_it_ends(site: Site, m
             "LOCK fences",  # Requests only read this table.
             "ALTER INDEX audit_events_pkey SET TABLESPACE pg_default",
             "ALTER SEQUENCE stream_ids CACHE 1",
+            REINDEX_LARGE_PAYLOADS,
             "ALTER VIEW delivery_expiries RESET (security_barrier)",
         ):
             with capture_logs() as logged:

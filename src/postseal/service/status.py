@@ -200,9 +200,14 @@ BEGIN
     END LOOP;
     -- LOCK TABLE cannot test indexes, sequences, or tables that the role may write only through column grants.
     -- Poll pg_locks for conflicting locks on them instead, for as long as a request would wait.
+    -- Large values are in TOAST tables, whose indexes are in another schema.
     FOR attempt IN 1..20 LOOP
         PERFORM FROM pg_locks l JOIN pg_class c ON c.oid = l.relation JOIN pg_database d ON d.oid = l.database
-        WHERE d.datname = current_database() AND c.relnamespace = 'postseal'::regnamespace AND l.locktype = 'relation'
+        WHERE d.datname = current_database() AND l.locktype = 'relation'
+          AND (c.relnamespace = 'postseal'::regnamespace OR c.oid IN (
+              SELECT indexrelid FROM pg_class t JOIN pg_index ON indrelid = t.reltoastrelid
+              WHERE t.relnamespace = 'postseal'::regnamespace
+          ))
           AND CASE WHEN c.relkind IN ('i', 'S')
                    THEN l.granted AND l.mode IN ('ShareRowExclusiveLock', 'AccessExclusiveLock')
                    ELSE l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock')
