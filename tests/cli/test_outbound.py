@@ -201,6 +201,9 @@ def test_commands_mention_send_now_while_a_retry_waits(
     assert ["send-now" in outbound(*each).text for each in commands] == [True, True]
     # Without its filters, the command would also end the pauses that other tenants' receivers have asked for.
     assert "send-now acme apollo --all --destination orders`" in outbound(*commands[0]).text
+    with as_owner(access) as owner:  # A rate limit soon after a success is no failure.
+        owner.execute("UPDATE destination_health SET failing_since = NULL, paused_until = now() + '1 hour'")
+    assert "send-now" in outbound(*commands[0]).text
 
 
 def test_commands_say_that_a_destination_is_disabled(outbound: Cli, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -757,5 +757,5 @@ async def _probe(operator: Operator, name: DestinationName) -> TestResult:
             PushRequest(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1, is_test=True)
         )
     advice = _advise(result, target.url, is_local=operator.is_local)
-    has_retries = destination.pending > 0 and destination.failing_since_ms is not None
+    has_retries = destination.pending > 0 and bool(destination.failing_since_ms or destination.paused_until_ms)
     return TestResult(result.delivered, result.code, result.status, advice, target.disabled, has_retries)

@@ -116,7 +116,7 @@ class Pusher:
         # By stream: when this process may retry a webhook after a local fault. Infinity while the webhook is not due.
         self._skip_until_s: dict[int, float] = {}
         self._wake = asyncio.Event()
-        self._has_unstarted = False  # Whether a due webhook waits for room.
+        self._has_unstarted = False  # Whether a due webhook may be waiting for room.
         self._reports = Reports()
         self.totals = Counter[str]()
         """Requests by result: `delivered` or `failed`."""
@@ -148,7 +148,9 @@ class Pusher:
                     task.add_done_callback(self._running.pop)
                     task.add_done_callback(lambda _: self._wake.set())
                 started = {each.stream for each in self._running.values()}
-                self._has_unstarted = any(each.stream not in started for each in due)
+                # A scan returns only a few webhooks of each tenant and state, so a full page may hide more.
+                has_full_page = max(Counter((d.tenant, d.state) for d in due).values(), default=0) >= MAX_TENANT_PUSHES
+                self._has_unstarted = has_full_page or any(each.stream not in started for each in due)
             # Each finished push sets `_wake`, and a scan reads all webhooks. The pause after a cheap scan is short,
             # because a scan starts only a few pushes per tenant.
             pause_s = min(4 * (time.monotonic() - began_s), MIN_SCAN_GAP_S)
@@ -457,7 +459,7 @@ SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2),
     retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => nullif(%(delay_s)s, 0)) END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
-# Throttling does not mark the webhook as failing if the receiver accepted a batch in the last ten minutes.
+# Throttling does not mark the webhook as failing if the pause ends within ten minutes of the last accepted batch.
 # A database fault marks the webhook as failing only if the previous attempt failed too.
 # No delay is set if the URL changed during the request, or if `send-now` reset `failures` during a retry.
 BACK_OFF: LiteralString = """
@@ -465,7 +467,7 @@ UPDATE webhooks
 SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = %(code)s, last_status = %(status)s,
     slowness = %(slowness)s, is_throttled = %(is_throttled)s, failed_position = %(failed_position)s,
     failing_since = CASE WHEN %(is_briefly_throttled)s
-                              AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
+                              AND last_success_at BETWEEN now() - make_interval(secs => 600 - %(delay_s)s) AND now()
                               OR NOT %(is_counted)s AND last_code IS NULL
                          THEN failing_since ELSE least(failing_since, now()) END,
     retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END

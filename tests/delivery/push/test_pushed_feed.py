@@ -325,6 +325,16 @@ async def test_a_receiver_that_only_throttles_is_failing_after_eight_attempts(pr
         assert owner.execute(alert_rules.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
 
 
+@pytest.mark.parametrize(("pause_s", "alerts"), [(60, 0), (3600, 1)])
+async def test_a_long_pause_after_a_success_raises_the_alert(project: Project, pause_s: int, alerts: int):
+    """Only an attempt marked the webhook as failing, and none happens during the pause."""
+    async with receiving(NO_CONTENT, response(429, f"Retry-After: {pause_s}")) as receiver:
+        await project.create(receiver, max_items=1)
+        await project.drain()
+    with as_owner(project.access) as owner:
+        assert owner.execute(alert_rules.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == alerts
+
+
 async def test_another_pusher_repeats_the_batch_of_a_killed_process(project: Project, tmp_path: Path):
     settings = {"DATABASE_URL": project.access.owner, "ROLES_FILE": project.access.passfile, "DATA_DIR": tmp_path}
     settings |= {"ALLOWED_CIDRS": "127.0.0.0/8", "ALLOW_HTTP": "true", "SEND_TIMEOUT_S": 50}

@@ -86,6 +86,17 @@ async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(
             await until_async(lambda: bool(healthy.requests))
 
 
+async def test_webhooks_start_without_waiting_for_a_response_or_a_poll(project: Project):
+    """A scan finds only a few webhooks of each tenant, and the next scan waited for `poll_s`."""
+    settings = replace(project.service.settings, poll_s=3600, send_timeout_s=3600, stop_grace_s=0)
+    operator, count = Operator(project.service.admin, settings, "ada", "acme"), 3 * pusher.MAX_TENANT_PUSHES + 1
+    async with receiving(hang) as stuck:
+        for n in range(count):
+            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"stuck-{n}", stuck.url))
+        async with running_worker(settings, project.access):
+            await until_async(lambda: len(stuck.requests) == count)
+
+
 async def test_a_new_pusher_retries_a_webhook_beside_those_that_hang(project: Project, monkeypatch: pytest.MonkeyPatch):
     """All failing webhooks shared one limit, which the hanging ones used up."""
     operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
