@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -12,7 +13,7 @@ from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
-from plane import PROJECT, Plane, run_program, running_plane, set_url
+from plane import PROJECT, Plane, beat, run_program, running_plane, set_url
 
 from databases import copied
 from disks import in_own_namespace, mounted, with_bad_blocks, with_failing_calls
@@ -659,3 +660,45 @@ def test_a_full_disk_does_not_hide_a_damaged_outbox(plane: Plane, small_home: Pa
         repair(plane, small_home)
     Home(small_home).conditions.report("results", "disk_full", "the disk is full")
     assert sum("too full to repair" in each.text for each in Device.inspect(small_home).conditions) == 1
+
+
+@pytest.mark.soak  # A loop device needs the real root user.
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_full_disk_with_small_blocks_kills_no_process(plane: Plane, tmp_path: Path, *, is_open: bool):
+    """Regression: the WAL index had holes, and writing to one through its memory map raised SIGBUS."""
+    image, disk = tmp_path / "image", tmp_path / "disk"
+    disk.mkdir()
+    subprocess.run(["mkfs.ext4", "-q", "-b", "1024", image, "8M"], check=True, capture_output=True)
+    subprocess.run(["mount", "-o", "loop", image, disk], check=True)
+    try:
+        enrol(plane, home := disk / "home")
+        with Device(home) as device:
+            device.send_all([Event("heartbeat", beat(1))] * 300)
+        for free_kib in (*range(0, 64, 4), *range(64, 320, 16)):
+            run_program(home, WORK_ON_FULL_DISK.format(free_kib=free_kib, is_open=is_open))
+        assert plane.numbers("sensor") == [1] * 300
+    finally:
+        subprocess.run(["umount", disk], check=True)
+
+
+WORK_ON_FULL_DISK = """
+import contextlib, pathlib
+from postseal.errors import DeviceError
+others = pathlib.Path(home).with_name("others")
+others.unlink(missing_ok=True)
+device = Device(home) if {is_open} else None
+pathlib.Path(home, "reserve").unlink(missing_ok=True)
+with others.open("wb", buffering=0) as file:
+    for size in (1 << 16, 1_024, 1_024):
+        with contextlib.suppress(OSError):
+            while file.write(bytes(size)):
+                pass
+        os.fsync(file.fileno())
+    file.truncate(file.tell() - {free_kib} * 1_024)
+    os.fsync(file.fileno())
+device = device or Device(home)
+large_commit = lambda: device._store.write("UPDATE events SET ended_ms = ?", time.time_ns() // 1_000_000)
+for call in (large_commit, device.sync, device.status):
+    with contextlib.suppress(DeviceError):
+        call()
+"""

@@ -66,6 +66,7 @@ NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 MIN_PROBE_BYTES = 1 << 16
 NEARLY_FULL_BYTES = 1 << 20
+USUAL_BLOCK_BYTES = 4096
 MAX_EXT4_RESERVE_BYTES = 16 << 20
 FS_IOC_SETFLAGS = 0x4000_6602 | struct.calcsize("l") << 16
 FS_IOC_GETFLAGS = 0x8000_6601 | struct.calcsize("l") << 16
@@ -436,6 +437,14 @@ def turn_off_copy_on_write(folder: Path) -> None:
             [flags] = struct.unpack("I", fcntl.ioctl(descriptor, FS_IOC_GETFLAGS, bytes(4)))
             if not flags & FS_NOCOW_FL:
                 fcntl.ioctl(descriptor, FS_IOC_SETFLAGS, struct.pack("I", flags | FS_NOCOW_FL))
+
+
+def has_small_blocks(folder: Path) -> bool:
+    """Whether a folder's file system has blocks below 4 KiB, as a small ext4 partition does by default."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            return os.statvfs(folder).f_bsize < USUAL_BLOCK_BYTES
+    return False
 
 
 def has_file_size_limit() -> bool:

@@ -5,6 +5,7 @@ import math
 import os
 import re
 import sqlite3
+import sys
 import time
 import zlib
 from collections.abc import Callable, Generator
@@ -26,6 +27,8 @@ CONNECT_DESCRIPTORS: Final = 5  # Connecting briefly opens the database and its 
 BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
+WAL_INDEX_BYTES: Final = 32 << 10
+INDEX_ROOM_BYTES: Final = 128 << 10  # For the WAL index, and the commit that fills it. The largest creates the schema.
 COLUMN_BYTES: Final = 144  # An event's row without its payload, project and idempotency key.
 INDEX_BYTES: Final = 40  # An event's three index entries without its project and idempotency key.
 INDEX_FILL: Final = 0.85  # The used part of an index page.
@@ -146,6 +149,8 @@ def create(file: Path) -> None:
     try:
         os.close(open_private(temporary, os.O_EXCL))
         with translate_errors(file), closing(connect(temporary)) as connection:
+            if lacks_room_for_index(temporary):
+                raise disk_full(file)
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # This works only before the first write.
             connection.execute("PRAGMA journal_mode = WAL")
             connection.executescript(f"BEGIN; {SCHEMA} COMMIT")
@@ -181,6 +186,27 @@ def connect(file: Path, mode: str = "rw") -> sqlite3.Connection:
     connection.execute("PRAGMA temp_store = MEMORY")  # A container may have no writable folder for temporary files.
     connection.execute("PRAGMA wal_autocheckpoint = 0")  # SQLite would hide a failed fsync.
     return connection
+
+
+def has_unallocated_index(file: Path) -> bool:
+    """Whether the WAL index is missing or has holes, on a file system on which that can kill the process.
+
+    SQLite maps the index into memory, and allocates it by writing one byte in every 4 KiB. With smaller blocks, that
+    leaves holes until the first commit. On a full disk, a write to a hole raises SIGBUS.
+    """
+    if sys.platform != "linux" or not system.has_small_blocks(file.parent):
+        return False
+    index = _stat(Path(f"{file}-shm"))
+    return index is None or index.st_blocks * 512 < max(index.st_size, WAL_INDEX_BYTES)
+
+
+def lacks_room_for_index(file: Path) -> bool:
+    """Whether a connection that uses the WAL index could die of SIGBUS. See `has_unallocated_index`."""
+    with suppress(OSError):
+        if has_unallocated_index(file):
+            total, free = system.disk_bytes(file.parent)
+            return total > 0 and free < INDEX_ROOM_BYTES
+    return False
 
 
 def contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
@@ -371,6 +397,8 @@ def check_files(file: Path, check: Callable[[sqlite3.Connection], bool]) -> bool
         if file.stat().st_size < repair.PAGE:  # Any connection deletes the WAL of an empty file.
             return False
         has_wal = exists(wal) and wal.stat().st_size > 0
+        if has_wal and lacks_room_for_index(file):
+            return False
         # A full disk has no room for a WAL index, and an immutable file needs none.
         with closing(connect(file, mode="ro" if has_wal else "ro&immutable=1")) as database:
             # With a snapshot, `contradicts` notices the commits that a damaged WAL header hides.

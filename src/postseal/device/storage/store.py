@@ -50,10 +50,12 @@ from postseal.device.storage.database import (
     file_inode,
     file_size,
     has_our_schema,
+    has_unallocated_index,
     has_unsent_beyond,
     is_damage,
     is_full,
     is_intact,
+    lacks_room_for_index,
     may_be_read_fault,
     result_code,
     translate_errors,
@@ -114,7 +116,7 @@ class Store:
 
     def __init__(self, file: Path, is_signature_wrong: repair.SignatureCheck) -> None:
         self._is_signature_wrong = is_signature_wrong
-        self._file, self._wal, self._wal_index = file, Path(f"{file}-wal"), Path(f"{file}-shm")
+        self.file, self._wal, self._wal_index = file, Path(f"{file}-wal"), Path(f"{file}-shm")
         self._folder, self._snapshot_file = file.parent, Path(f"{file}-copy")
         self.space = DiskSpace(file, lambda: holding(self._lock))
         self.inode: Inode = None  # Changes with a repair or a restore.
@@ -128,6 +130,7 @@ class Store:
         self._writes = Counter[bool]()  # How often a thread of each queue got the file lock.
         self._has_secured_wal = False  # Reset for each connection, because SQLite hides a failed fsync on close.
         self._must_keep_wal = False  # SQLite may be ignoring damaged commits, which a repair can save.
+        self._may_have_index_holes = False  # See `has_unallocated_index`.
         self.is_stopping = False  # A shutdown waits for the threads that use the store.
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
@@ -201,8 +204,8 @@ class Store:
             self._connected() as current,
         ):
             with suppress(OSError):
-                if exists(self._file.with_name("damaged")):  # A process died just before the end of its repair.
-                    repair.finish(self._file)
+                if exists(self.file.with_name("damaged")):  # A process died just before the end of its repair.
+                    repair.finish(self.file)
             spare_bytes = self.space.adjust_reserve()
             # A WAL that no longer fits into the database would block every write, including deletions.
             if (
@@ -214,6 +217,8 @@ class Store:
             if durable and (file_size(self._lock_file) != WAL_SAFE or not self._has_secured_wal):
                 self._secure_wal(current)
             connection = self._move_to_new_file(current) if file_size(self._lock_file) == WAL_FAILED else current
+            if self._may_have_index_holes:  # A large commit could take the space that its own index then lacks.
+                self._allocate_wal_index(connection)
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             try:
                 connection.execute("BEGIN IMMEDIATE")
@@ -279,7 +284,7 @@ class Store:
         If the result exceeds `needed_bytes` by PROBE_BYTES, it may be only a lower bound.
         """
         spare_bytes = self.space.spare_bytes(RESERVE_BYTES, needed_bytes)
-        size_bytes = file_size(self._file) + file_size(self._wal)  # An upper bound, which saves most sends a query.
+        size_bytes = file_size(self.file) + file_size(self._wal)  # An upper bound, which saves most sends a query.
         if spare_bytes - self.space.measure_copy(size_bytes) < needed_bytes + PROBE_BYTES:
             size_bytes = self.query("PRAGMA page_count")[0][0] * repair.PAGE
         return spare_bytes - self.space.measure_copy(size_bytes)
@@ -325,14 +330,14 @@ class Store:
             if code == sqlite3.SQLITE_IOERR_FSYNC:
                 self._move_to_new_file(connection)
             elif code == sqlite3.SQLITE_BUSY:
-                problem = f"the enrolment is not complete, because another process keeps reading {self._file}"
+                problem = f"the enrolment is not complete, because another process keeps reading {self.file}"
                 raise HomeUnusable(problem, "Stop it, and run this command again with the same code.")
             elif code in READ_ERRORS:
                 raise Damaged
             elif code != sqlite3.SQLITE_OK:
-                if is_full(self._file, code):
-                    raise disk_full(self._file)
-                raise database_error(self._file, sqlite3.SQLITE_IOERR)
+                if is_full(self.file, code):
+                    raise disk_full(self.file)
+                raise database_error(self.file, sqlite3.SQLITE_IOERR)
 
     def _verify(self, connection: sqlite3.Connection, *, rereads: bool = False) -> None:
         """Raise Damaged or HomeReplaced, or HomeUnusable if another process has upgraded the database."""
@@ -344,6 +349,14 @@ class Store:
         require_same_device(self._folder, owner)
         self.owner = owner
 
+    def _allocate_wal_index(self, connection: sqlite3.Connection) -> None:
+        """Commit a single page. The first commit writes to all blocks of the WAL index."""
+        if has_unallocated_index(self.file):
+            connection.execute("PRAGMA synchronous = NORMAL")
+            self._verify(connection)
+            connection.execute(f"PRAGMA user_version = {VERSION}")
+        self._may_have_index_holes = False
+
     def _commit_durably(self, connection: sqlite3.Connection) -> None:
         try:
             self._execute_syncing(connection, "COMMIT")
@@ -352,9 +365,9 @@ class Store:
                 raise
             with suppress(sqlite3.DatabaseError, OSError):
                 self._erase_failed_commit(connection)
-            if is_full(self._file, result_code(error)):
-                raise disk_full(self._file) from None
-            problem = f"{self._file} cannot be written, and it is unknown whether the last change is stored"
+            if is_full(self.file, result_code(error)):
+                raise disk_full(self.file) from None
+            problem = f"{self.file} cannot be written, and it is unknown whether the last change is stored"
             raise HomeUnusable(problem, MESSAGES[sqlite3.SQLITE_IOERR][1], code="outcome_unknown") from None
 
     def _erase_failed_commit(self, connection: sqlite3.Connection) -> None:
@@ -396,10 +409,10 @@ class Store:
     def _move_to_new_file(self, connection: sqlite3.Connection) -> sqlite3.Connection:
         """Replace the database and its WAL with an exact copy, and connect to it. A failure leaves both readable."""
         [pages] = connection.execute("PRAGMA page_count").fetchone()
-        copy = Path(f"{self._file}.repaired")
-        repair.delete_unfinished(self._file)
+        copy = Path(f"{self.file}.repaired")
+        repair.delete_unfinished(self.file)
         if (copy_bytes := pages * repair.PAGE) > self.space.spare_bytes(0, copy_bytes):
-            repair.delete_damaged(self._file)
+            repair.delete_damaged(self.file)
         if copy_bytes > self.space.spare_bytes(0, copy_bytes):
             self._rewrite_files(connection)
             return connection
@@ -410,12 +423,12 @@ class Store:
                 if not is_intact(target) or repair.has_gap(self._wal):  # The system has evicted unwritten blocks.
                     raise Damaged
             self._release_files()
-            repair.replace(self._file, copy)
+            repair.replace(self.file, copy)
         finally:
-            repair.delete_unfinished(self._file)
+            repair.delete_unfinished(self.file)
         self._set_wal_state(WAL_SAFE)
         self._disconnect()
-        log.warning("%s was copied to a new file, because a write failed", self._file)
+        log.warning("%s was copied to a new file, because a write failed", self.file)
         return self._connect()
 
     def _rewrite_files(self, connection: sqlite3.Connection) -> None:
@@ -425,7 +438,7 @@ class Store:
             raise Damaged
         try:
             if self.inode not in _kept_descriptors:
-                _kept_descriptors[self.inode] = open_private(self._file)
+                _kept_descriptors[self.inode] = open_private(self.file)
             rewrite_in_place(_kept_descriptors[self.inode])
             rewrite_in_place(self._wal)
         except OSError as error:
@@ -441,9 +454,9 @@ class Store:
             [[is_busy, *_]] = self._execute_syncing(connection, f"PRAGMA wal_checkpoint({mode})")
         except sqlite3.OperationalError as error:
             # Sends still succeed, so nothing else shows this fault.
-            if result_code(error) == sqlite3.SQLITE_IOERR_WRITE and not is_full(self._file, result_code(error)):
+            if result_code(error) == sqlite3.SQLITE_IOERR_WRITE and not is_full(self.file, result_code(error)):
                 self._retry_checkpoint_s = time.monotonic() + CHECKPOINT_RETRY_S
-                text = f"{self._file} cannot be written, so {self._wal.name} will grow until the disk is full"
+                text = f"{self.file} cannot be written, so {self._wal.name} will grow until the disk is full"
                 self._conditions.report(WRITING, "disk_error", text, MESSAGES[sqlite3.SQLITE_IOERR][1])
             return result_code(error)
         self._retry_checkpoint_s = math.inf
@@ -509,19 +522,15 @@ class Store:
             holder = f"process {pid}" if (pid := self._file_lock.holder_pid) else "another process"
             if self._file_lock.refused_since_s == math.inf:
                 holder = "another thread of this process"
-            return Locked(f"{self._file} is locked by {holder}", "If it hangs, stop it.")
-        return disk_full(self._file) if error.errno in NO_SPACE else file_error(self._file, "written", error)
+            return Locked(f"{self.file} is locked by {holder}", "If it hangs, stop it.")
+        return disk_full(self.file) if error.errno in NO_SPACE else file_error(self.file, "written", error)
 
     @interruptible
     def _connected(self, *, is_immutable: bool = False) -> Generator[sqlite3.Connection]:
         connection = None
-        with holding(self._lock), translate_disk_errors(self._file), translate_errors(self._file):
+        with holding(self._lock), translate_disk_errors(self.file), translate_errors(self.file):
             self.require_usable()
-            if self._connection is not None and self._is_replaced():
-                self._save_deleted_wal(self._connection)
-                self._disconnect()  # Writes to the old files would be lost.
-            if self._has_lost_wal_index():
-                raise Damaged(self.inode)
+            self._close_unsafe_connection()
             try:
                 connection = self._connection or self._open(is_immutable=is_immutable)
                 yield connection
@@ -531,11 +540,11 @@ class Store:
                     connection.close()  # Its exclusive lock would block the check.
                 if may_be_read_fault(error) and self.inode != self._damaged_inode and self._can_avoid_repair():
                     self._disconnect()  # The fault may have interrupted the checks of `_connect`.
-                    raise Repaired(f"a read of {self._file} failed", "Try again.") from None
+                    raise Repaired(f"a read of {self.file} failed", "Try again.") from None
                 if isinstance(error, Damaged) or is_damage(error, self._connection) or self._is_falsely_full(error):
                     raise Damaged(self.inode) from None
                 if result_code(error) == sqlite3.SQLITE_READONLY and self._is_writable():
-                    if repair.has_unknown_write_version(self._file):
+                    if repair.has_unknown_write_version(self.file):
                         raise Damaged(self.inode) from None
                     self._disconnect()  # Reading the header has released SQLite's lock.
                 raise
@@ -546,6 +555,16 @@ class Store:
             finally:
                 if connection is not None and connection is not self._connection:
                     connection.close()
+
+    def _close_unsafe_connection(self) -> None:
+        """Close the connection if using it could lose writes or kill the process. Raises Damaged."""
+        if self._connection is not None and self._is_replaced():
+            self._save_deleted_wal(self._connection)
+            self._disconnect()  # Writes to the old files would be lost.
+        if self._has_lost_wal_index():
+            raise Damaged(self.inode)
+        if self._may_have_index_holes and lacks_room_for_index(self.file):
+            self._disconnect()
 
     def _is_falsely_full(self, error: Exception) -> bool:
         """Whether damage explains SQLITE_FULL. SQLite also returns that code for a page number beyond its limit."""
@@ -559,15 +578,15 @@ class Store:
 
         A repair that does not fit stops the device, and cannot be undone while other processes have the files open.
         """
-        copy_bytes = file_size(self._file) + file_size(self._wal)
+        copy_bytes = file_size(self.file) + file_size(self._wal)
         if copy_bytes <= self.space.spare_bytes(RESERVE_BYTES, copy_bytes):
             return False
         until_s = time.monotonic() + repair.READ_RETRY_S
-        while not check_files(self._file, is_intact):
+        while not check_files(self.file, is_intact):
             if time.monotonic() >= until_s:
                 return False
             time.sleep(repair.READ_RETRY_S / 20)
-        log.warning("a read of %s failed, but the file is intact. %s", self._file, DISK_ADVICE[errno.EIO])
+        log.warning("a read of %s failed, but the file is intact. %s", self.file, DISK_ADVICE[errno.EIO])
         return True
 
     def _open(self, *, is_immutable: bool) -> sqlite3.Connection:
@@ -578,7 +597,7 @@ class Store:
             if is_damage(error, self._connection):
                 raise
             self._disconnect()
-            if file_inode(self._file) != self.inode:
+            if file_inode(self.file) != self.inode:
                 raise Damaged from None  # Another process is replacing the file. The repair waits for its lock.
             if result_code(error) & 0xFF not in WAL_INDEX_ERRORS:
                 raise
@@ -597,17 +616,17 @@ class Store:
 
     def _is_writable(self) -> bool:
         """The database is not opened for this check, because closing it would release SQLite's locks."""
-        return os.access(self._file, os.W_OK) and not system.is_read_only(self._folder)
+        return os.access(self.file, os.W_OK) and not system.is_read_only(self._folder)
 
     def _is_replaced(self) -> bool:
-        return (file_inode(self._file), file_inode(self._wal)) != (self.inode, self._wal_inode)
+        return (file_inode(self.file), file_inode(self._wal)) != (self.inode, self._wal_inode)
 
     def _save_deleted_wal(self, connection: sqlite3.Connection) -> None:
         """Copy a deleted WAL into the database. Closing does that only if no other process is connected.
 
         Once a new WAL exists, the shared WAL index may describe that file instead, so copying would cause damage.
         """
-        if (file_inode(self._file), file_inode(self._wal)) == (self.inode, None) and not self._has_lost_wal_index():
+        if (file_inode(self.file), file_inode(self._wal)) == (self.inode, None) and not self._has_lost_wal_index():
             with suppress(sqlite3.DatabaseError):  # The next connection notices a loss.
                 connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
@@ -619,7 +638,7 @@ class Store:
         """Repair a damaged WAL if the snapshot is unreadable. Usually the snapshot reveals the ignored commits."""
 
         def is_damaged() -> bool:
-            return repair.read_snapshot(self._file) is None and repair.hides_commits(self._wal)
+            return repair.read_snapshot(self.file) is None and repair.hides_commits(self._wal)
 
         with self._repair_on_damage(), suppress(OSError, HomeUnusable, OutboxFull):
             if is_damaged():
@@ -636,11 +655,15 @@ class Store:
 
     def _connect(self) -> sqlite3.Connection:
         """On damage the connection stays open, because closing it would delete a WAL that the repair needs."""
-        snapshot = repair.read_snapshot(self._file)
-        self.inode = file_inode(self._file)
+        snapshot = repair.read_snapshot(self.file)
+        self.inode = file_inode(self.file)
         # SQLite would treat an empty file as a new database and delete its WAL.
-        if self.inode is None or file_size(self._file) < repair.PAGE:
+        if self.inode is None or file_size(self.file) < repair.PAGE:
             raise Damaged
+        if lacks_room_for_index(self.file):  # With larger blocks, SQLite raises this error itself.
+            error = sqlite3.OperationalError("the WAL index does not fit")
+            error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE
+            raise error
         _sentinel.open()
         _connected_stores.add(self)
         self._must_keep_wal = True  # Until the checks below have passed.
@@ -648,8 +671,8 @@ class Store:
             # A connection that fails to open the WAL index can delete the WAL when it closes, without a checkpoint.
             # A read-only connection never deletes it, so it opens the index first.
             if file_size(self._wal):
-                stack.enter_context(closing(connect(self._file, mode="ro"))).execute("PRAGMA user_version").fetchall()
-            self._connection = connect(self._file)
+                stack.enter_context(closing(connect(self.file, mode="ro"))).execute("PRAGMA user_version").fetchall()
+            self._connection = connect(self.file)
             [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
         [version] = self._connection.execute("PRAGMA user_version").fetchone()
         has_our_header = (application_id, version) == (APPLICATION_ID, VERSION)
@@ -658,34 +681,34 @@ class Store:
         if not has_our_header:
             self._disconnect()
             if application_id != APPLICATION_ID:
-                raise HomeUnusable(f"{self._file} is not a device database", "Move it away.")
+                raise HomeUnusable(f"{self.file} is not a device database", "Move it away.")
             raise self._other_release(version)
         if snapshot is not None and contradicts(self._connection, snapshot):
             raise Damaged
         self._wal_inode, self._wal_index_inode = file_inode(self._wal), file_inode(self._wal_index)
-        self._must_keep_wal = False
+        self._must_keep_wal, self._may_have_index_holes = False, has_unallocated_index(self.file)
         return self._connection
 
     def _other_release(self, version: int) -> HomeUnusable:
-        problem = f"{self._file} belongs to another release of postseal (version {version}, not {VERSION})"
+        problem = f"{self.file} belongs to another release of postseal (version {version}, not {VERSION})"
         return HomeUnusable(problem, "Use that release, or another home.")
 
     def _connect_without_wal_index(self, *, is_immutable: bool) -> sqlite3.Connection:
         """Connect on a full or read-only disk, for one transaction: this either blocks or ignores other processes."""
         lacks_wal = file_inode(self._wal) is None and system.refuses_new_files(self._folder)
         if lacks_wal and not is_immutable:
-            raise disk_full(self._file)
+            raise disk_full(self.file)
         if self._is_writable() and not lacks_wal:
             with suppress(OSError):
                 if file_size(self._wal) and repair.hides_commits(self._wal):
                     raise Damaged  # This kind of connection cannot close without deleting the WAL.
-            connection = connect(self._file)
+            connection = connect(self.file)
         elif not file_size(self._wal):
-            return connect(self._file, mode="rw&immutable=1")  # This mode would ignore a WAL.
+            return connect(self.file, mode="rw&immutable=1")  # This mode would ignore a WAL.
         elif system.is_read_only(self._folder):
-            connection = connect(self._file, mode="ro&vfs=unix-none")  # The disk offers no write lock, and needs none.
+            connection = connect(self.file, mode="ro&vfs=unix-none")  # The disk offers no write lock, and needs none.
         else:
-            raise database_error(self._file, sqlite3.SQLITE_CANTOPEN)
+            raise database_error(self.file, sqlite3.SQLITE_CANTOPEN)
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # Keeps the WAL index in memory.
         return connection
 
@@ -695,14 +718,15 @@ class Store:
         elif self._connection is not None and self._pid == os.getpid():
             connection, self._connection = self._connection, None
             with closing(connection), suppress(sqlite3.DatabaseError, UnicodeDecodeError, DeviceError):
-                keeps_wal = self._must_keep_wal and file_size(self._wal) and file_inode(self._file) == self.inode
+                keeps_wal = self._must_keep_wal and file_size(self._wal) and file_inode(self.file) == self.inode
                 if keeps_wal or file_size(self._lock_file) == WAL_FAILED:
                     # The last connection checkpoints and deletes the WAL when it closes, unless it is read-only.
-                    with closing(connect(self._file, mode="ro")) as last:
+                    with closing(connect(self.file, mode="ro")) as last:
                         last.execute("PRAGMA user_version").fetchall()
                         connection.close()
         if self._connection is None:
             _connected_stores.discard(self)
+            self._may_have_index_holes = False
 
     def _release_files(self) -> None:
         """Windows neither renames nor deletes an open file. The database must be closed, and its WAL must stay."""
@@ -725,22 +749,22 @@ class Store:
             except Damaged as damaged:
                 self._must_keep_wal = True  # The repair may fail before it has moved the files.
                 if system.is_read_only(self._folder):
-                    problem = f"{self._file} is damaged, and cannot be repaired on a read-only disk"
+                    problem = f"{self.file} is damaged, and cannot be repaired on a read-only disk"
                     advice = "Pending events may wait until the home is writable, on this or another disk."
                     raise Unrepairable(problem, f"{DISK_ADVICE[errno.EROFS]} {advice}") from None
                 with (
                     self._write_lock(),
                     holding(self._lock),
-                    translate_disk_errors(self._file),
-                    translate_errors(self._file),
+                    translate_disk_errors(self.file),
+                    translate_errors(self.file),
                 ):
                     try:
                         # Another thread or process may have repaired the file.
-                        if file_inode(self._file) == damaged.inode:
+                        if file_inode(self.file) == damaged.inode:
                             self._repair()
                     finally:
                         self._disconnect()
-                raise Repaired(f"{self._file} was damaged and is repaired", "Try again.") from None
+                raise Repaired(f"{self.file} was damaged and is repaired", "Try again.") from None
             finally:
                 state.pop(self._inside_key, None)
                 if self._is_closed:  # See `close`.
@@ -750,8 +774,8 @@ class Store:
         return self._inside_key in system.thread_state()
 
     def _repair(self) -> None:
-        if not repair.can_repair(self._file):
-            raise HomeUnusable(f"{self._file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
+        if not repair.can_repair(self.file):
+            raise HomeUnusable(f"{self.file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
         self._was_intact = False
         if self._should_postpone_repair():
             self._damaged_inode = self.inode
@@ -761,12 +785,12 @@ class Store:
         self._release_files()
         try:
             with self._translate_repair_errors():
-                result = repair.rebuild(self._file, create, self._is_signature_wrong, keeps_acknowledged=True)
+                result = repair.rebuild(self.file, create, self._is_signature_wrong, keeps_acknowledged=True)
         except OutboxFull:
-            repair.delete_damaged(self._file)
+            repair.delete_damaged(self.file)
             self.space.release_reserve()
             with self._translate_repair_errors():
-                result = repair.rebuild(self._file, create, self._is_signature_wrong, keeps_acknowledged=False)
+                result = repair.rebuild(self.file, create, self._is_signature_wrong, keeps_acknowledged=False)
         self._set_wal_state(WAL_SAFE)
         log.error("%s", result, exc_info=Damaged())  # Without an exception, trackers report the running frames.
 
@@ -775,29 +799,29 @@ class Store:
 
         Damage to the WAL cannot wait, because the next write would overwrite the commits that SQLite ignores.
         """
-        copy_bytes = file_size(self._file) + file_size(self._wal)
+        copy_bytes = file_size(self.file) + file_size(self._wal)
         room_bytes = self.space.measure_room_for_repair(copy_bytes)
         if room_bytes >= copy_bytes * COPY_RATIO or self.inode is None or self._has_lost_wal_index():
             return False
-        return check_files(self._file, lambda database: has_unsent_beyond(database, room_bytes - EMPTY_BYTES))
+        return check_files(self.file, lambda database: has_unsent_beyond(database, room_bytes - EMPTY_BYTES))
 
     def _explain_no_room(self) -> tuple[str, str]:
         moved = self._folder / "damaged"
-        size_bytes = sum(file_size(moved / path.name) or file_size(path) for path in (self._file, self._wal))
+        size_bytes = sum(file_size(moved / path.name) or file_size(path) for path in (self.file, self._wal))
         lacks_inodes = system.lacks_inodes(self._folder, REPAIR_INODES)
         advice = INODE_ADVICE if lacks_inodes else advise_on_copy(size_bytes)
-        return f"{self._file} is damaged, and the disk is too full to repair it", advice
+        return f"{self.file} is damaged, and the disk is too full to repair it", advice
 
     @contextmanager
     def _translate_repair_errors(self) -> Generator[None]:
         try:
-            with translate_errors(self._file):
+            with translate_errors(self.file):
                 yield
         except (OSError, OutboxFull) as error:
             with suppress(OSError):
-                repair.delete_unfinished(self._file)
+                repair.delete_unfinished(self.file)
             if isinstance(error, OSError) and error.errno not in NO_SPACE:
-                raise file_error(self._file, "repaired", error) from None
+                raise file_error(self.file, "repaired", error) from None
             raise OutboxFull(*self._explain_no_room(), code="disk_full") from None
 
 
