@@ -288,12 +288,13 @@ class KeyUnusable(HomeUnusable):
 
     code = "key_unusable"
 
-    def __init__(self, problem: str, advice: str | None = None) -> None:
+    def __init__(self, problem: str, advice: str | None = None, *, code: str = "") -> None:
         super().__init__(
             problem,
             advice
             or "Restore it, or ask an operator for a code (`postseal device invite --add-key`) and run "
             "`postseal device init --code CODE`. Pending events are kept.",
+            code=code,
         )
 
 

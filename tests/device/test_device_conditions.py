@@ -302,6 +302,12 @@ def test_condition_is_logged_once_per_process_and_keeps_its_start_time(
     assert caplog.messages == ["no route", "timed out. Wait.", *["sending works again"] * 2]
 
 
+def test_a_condition_can_name_a_path_that_is_not_utf8(tmp_path: Path):
+    path = os.fsdecode(b"caf\xe9")
+    Conditions(tmp_path).report("sending", "home_unusable", f"{path} is damaged", f"Delete {path}.")
+    assert str(Conditions(tmp_path).get("sending")) == r"caf\udce9 is damaged. Delete caf\udce9."
+
+
 def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """A sparse file needs no block."""
     monkeypatch.setattr(Path, "replace", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))

@@ -245,7 +245,8 @@ class Syncer:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
         if gaps := {each.project: each.gap_cause for each in self._senders.values() if each.gap_cause}:
             causes = name_projects([f"{project}: {cause.problem}" for project, cause in gaps.items()])
-            text = f"{causes}. Readers get no later events, possibly until the outbox is writable"
+            remedy = "the key is usable" if isinstance(error, KeyUnusable) else "the outbox is writable"
+            text = f"{causes}. Readers get no later events, possibly until {remedy}"
             advice = _join_advice([*(cause.advice for cause in gaps.values()), advice])
             conditions.report("closing gaps", "gap_open", text, advice)
             problem = f"{problem}. {text}"

@@ -108,6 +108,8 @@ class Conditions:
         has_size_limit = code == "disk_full" and subject != "results" and _may_be_size_limit(self._folder)
         if has_size_limit:
             advice = f"{advice} {HAS_SIZE_LIMIT}"
+        # A path that is not UTF-8 has surrogates, which JSON cannot store.
+        text, advice = (each.encode(errors="backslashreplace").decode() for each in (text, advice))
         previous = self.get(subject)
         since_ms = previous.since_ms if previous and previous.code == code else None
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
