@@ -342,3 +342,29 @@ def test_a_loss_of_unknown_size_is_reported(plane: Plane, home: Path, opened: Op
     assert shown(plane).lost_events == "unknown"
     [condition] = opened(home).status().conditions
     assert ("an unknown number" in condition.text, "`events_lost`" in condition.advice) == (True, True)
+
+
+def test_a_loss_is_not_reported_to_the_next_tenant(plane: Plane, home: Path, opened: Opened):
+    with Device(home) as device:
+        send(device, 1, 2, 3)
+    (home / "device.db").write_bytes(b"damaged" * 1_000)
+    with Device(home) as device:
+        device.sync()
+    repair.record_gaps(home / "device.db", PROJECT, f"{plane.tenant}/sensor", [(1, 5)])
+    (other := plane.with_tenant()).enrol(home, "sensor")
+    opened(home).sync()
+    assert shown(other).lost_events is None
+    repair.record_gaps(home / "device.db", PROJECT, f"{other.tenant}/sensor", [(1, 2)])
+    opened(home).sync()
+    assert shown(other).lost_events == 2
+
+
+def test_a_damaged_key_is_reported_while_a_gap_needs_a_filler(plane: Plane, home: Path, opened: Opened):
+    """Regression: extending the error's message raised TypeError, which also skipped the report."""
+    with Device(home) as device:
+        device.send("acme.unknown", {})
+        send(device, 1)
+    next((home / "keys").iterdir()).write_bytes(b"damaged")
+    with pytest.raises(KeyUnusable, match="until the key is usable"):
+        opened(home).sync()
+    assert (shown(plane).status, shown(plane).blocked_reason) == ("blocked", "key_unusable")

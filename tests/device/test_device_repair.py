@@ -19,6 +19,8 @@ from postseal.device import Device, DeviceError, Event
 from postseal.device.identity import read_identity
 from postseal.device.storage import repair
 from postseal.device.storage.store import WAL_FAILED
+from postseal.errors import NotEnrolled
+from postseal.private_files import open_private
 
 
 def send_and_die(home: Path, count: int = 60) -> None:
@@ -186,6 +188,42 @@ def test_a_repair_after_a_power_cut_does_not_undo_a_key_rotation(synced: list[by
     (home / "device.db-copy").write_bytes(synced[-1])
     scribble(home / "device.db", 0)
     assert opened(home).status().identity.keyid == keyid
+
+
+def test_an_outdated_snapshot_does_not_undo_a_key_rotation(plane: Plane, home: Path, opened: Opened):
+    """The snapshot stays outdated if its write fails."""
+    outdated = (home / "device.db-copy").read_bytes()
+    with Device(home) as device:
+        keyid = device.rotate_key()
+    (home / "device.db-copy").write_bytes(outdated)
+    scribble(home / "device.db", 0)
+    send(device := opened(home), 1)
+    device.sync()
+    assert (device.status().identity.keyid, plane.numbers("sensor")) == (keyid, [1])
+
+
+def test_a_snapshot_without_write_permission_is_replaced(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
+    def open_unless_linked(file: Path) -> int:  # Root ignores a file's mode.
+        if file.exists() and file.samefile(home / "forbidden"):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return open_private(file)
+
+    (home / "forbidden").hardlink_to(home / "device.db-copy")
+    monkeypatch.setattr(repair, "open_private", open_unless_linked)
+    keyid = device.rotate_key()
+    assert (repair.read_snapshot(home / "device.db") or {})["device"][0]["keyid"] == keyid
+
+
+def test_a_lost_identity_is_explained(plane: Plane, home: Path, opened: Opened):
+    """Regression: the error said that there is no device here yet."""
+    (home / "device.db-copy").write_bytes(b"damaged")
+    scribble(home / "device.db", repair.DEVICE_PAGE - 1)
+    for call in (Device.sync, Device.status, lambda device: send(device, 1)):
+        with pytest.raises(NotEnrolled, match=r"lost the device's identity.*--add-key"), Device(home) as device:
+            call(device)
+    plane.enrol(home, "sensor", adds_key=True)
+    send(device := opened(home), 1)
+    assert device.sync().acknowledged == 1
 
 
 def test_a_power_cut_soon_after_the_enrolment_starts_no_repair(synced: list[bytes], home: Path, opened: Opened):

@@ -32,7 +32,7 @@ from postseal.device.network.responses import (
 from postseal.device.storage.files import DISK_ADVICE, OWNER_ADVICE, file_error, read_file, reraise_interrupt, stamp
 from postseal.device.storage.home import Home
 from postseal.device.storage.locks import IdentityChanged
-from postseal.device.storage.repair import Row, select_all
+from postseal.device.storage.repair import Row, list_losses, select_all
 from postseal.device.storage.store import Store, retry_repaired
 from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
 from postseal.errors import (
@@ -71,6 +71,10 @@ RENEWAL_RETRY_S: Final = 60.0
 MIN_RENEWAL_INTERVAL_MS: Final = 12 * 3_600_000  # In 90 days, this stays below the limit of 200 valid credentials.
 ROUNDING_MS: Final = 2_000  # The Date header has whole seconds, and the response takes time to arrive.
 NO_DEVICE: Final = "there is no device here yet. Run `postseal device init`, or mount the disk that holds its home"
+NEW_IDENTITY: Final = (
+    "Ask an operator for a code (`postseal device invite --add-key`), and run `postseal device init` with the tenant,"
+    " the name, --url and --code."
+)
 KEY_PROBLEMS: Final[dict[str, str]] = {
     Reason.KEY_UNKNOWN: "the service does not know this device's key",
     Reason.KEY_REVOKED: "this device's key was revoked",
@@ -381,8 +385,16 @@ def read_identity(store: Store) -> Identity:
     with store.reading() as database:
         rows = select_all(database, "device")
     if not rows:
-        raise NotEnrolled(NO_DEVICE)
+        raise explain_no_identity(store)
     return Identity.from_row(rows[0])
+
+
+def explain_no_identity(store: Store) -> NotEnrolled:
+    """Return the error for a database without a device."""
+    if None in list_losses(store.file):
+        problem = f"{store.file} was damaged, and its repair has lost the device's identity and pending events"
+        return NotEnrolled(problem, NEW_IDENTITY)
+    return NotEnrolled(NO_DEVICE)
 
 
 def read_attempts(home: Home) -> dict[str, str]:

@@ -166,8 +166,8 @@ class Reporter:
             if any(each.project == stream.project for stream in streams)  # A damaged name would fail the whole report.
         ]
         free_bytes = self._measure_free_bytes()
-        losses = (report.UNKNOWN_LOSS if each is None else each for each in list_losses(self._home.database))
-        lost = _clamp(sum(losses), report.MAX_COUNT) or None
+        losses = list_losses(self._home.database, read_identity(self._store).tenant)
+        lost = _clamp(sum(report.UNKNOWN_LOSS if each is None else each for each in losses), report.MAX_COUNT) or None
         document = DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes, lost)
         for idle in [each for each in outboxes[:0:-1] if each.blocked == fault and not (each.rejected or each.waiting)]:
             if len(msgspec.json.encode(document)) <= SMALL_REPORT_BYTES:

@@ -23,7 +23,7 @@ from uuid import UUID
 import msgspec
 
 from postseal.correlation import new_correlation_id
-from postseal.device.identity import NO_DEVICE, KeyStore, SigningKey
+from postseal.device.identity import KeyStore, SigningKey
 from postseal.device.storage.database import Damaged
 from postseal.errors import (
     PATTERNS,
@@ -31,7 +31,6 @@ from postseal.errors import (
     EventConflict,
     EventInvalid,
     HomeUnusable,
-    NotEnrolled,
     OutboxFull,
     Reason,
     Refused,
@@ -156,9 +155,7 @@ class EventWriter:
 
     def __init__(self, database: sqlite3.Connection, keys: KeyStore, key_failures: Mapping[str, HomeUnusable]) -> None:
         self.database, self._keys, self._key_failures = database, keys, key_failures
-        if (row := self.row("SELECT tenant, device, keyid FROM device")) is None:
-            raise NotEnrolled(NO_DEVICE)
-        self._tenant, self._device, self._keyid = row
+        self._tenant, self._device, self._keyid = self.row("SELECT tenant, device, keyid FROM device")
 
     def row(self, statement: str, *values: object) -> Any:
         """Return the first row of a statement, or None."""

@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 
-from postseal.device.identity import KeyStore
+from postseal.device.identity import KeyStore, explain_no_identity
 from postseal.device.sending.events import IS_FILLER, Event, EventWriter, KeyNeeded, PendingEvent, Sent, read_member
 from postseal.device.storage.database import Damaged
 from postseal.device.storage.repair import PAGE
@@ -143,6 +143,8 @@ class Outbox:
         while True:
             try:
                 with begin() as database:
+                    if self._store.owner is None:
+                        raise explain_no_identity(self._store)
                     return work(EventWriter(database, self._keys, key_failures))
             except KeyNeeded as needed:
                 key_failures |= self._keys.load([needed.keyid])

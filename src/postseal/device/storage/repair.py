@@ -76,7 +76,11 @@ class _Report(msgspec.Struct, frozen=True):
     lost: int | None  # An upper bound for the missing pending and rejected events. None means unknown.
     project: str = ""  # Set if the report is from `record_gaps`, and not from a repair.
     gaps: list[tuple[int, int]] = []  # The lost sequences, as inclusive ranges.
-    producer: str = ""  # The tenant and device that `gaps` belong to. Sequences start again under a new name.
+    producer: str = ""  # "tenant/device", if known. Sequences start again under a new name.
+
+    def may_concern(self, tenant: str) -> bool:
+        """Whether the lost events may be this tenant's. A home can move to another tenant."""
+        return self.producer.rpartition("/")[0] in ("", tenant)
 
 
 class _Frame(msgspec.Struct, frozen=True):
@@ -159,9 +163,13 @@ def past_repairs(file: Path) -> Iterator[Condition]:
             yield _describe(folder, report)
 
 
-def list_losses(file: Path) -> list[int | None]:
-    """Return an upper bound for each of `past_repairs` that may have lost events. None means an unknown number."""
-    return [report.lost for report in _read_reports(file).values() if report.lost != 0]
+def list_losses(file: Path, tenant: str | None = None) -> list[int | None]:
+    """Return an upper bound for each of `past_repairs` that may have lost events. None means an unknown number.
+
+    With `tenant`, leave out the losses of other tenants.
+    """
+    reports = _read_reports(file).values()
+    return [each.lost for each in reports if each.lost != 0 and (tenant is None or each.may_concern(tenant))]
 
 
 def record_gaps(file: Path, project: str, producer: str, gaps: Iterable[tuple[int, int]]) -> None:
@@ -171,6 +179,8 @@ def record_gaps(file: Path, project: str, producer: str, gaps: Iterable[tuple[in
     """
     folder = file.with_name(f"damaged-stream-{project}")
     earlier = _read_reports(file).get(folder, _Report(0, 0))
+    if not earlier.may_concern(producer.partition("/")[0]):
+        earlier = _Report(0, 0)
     known = earlier.gaps if earlier.producer == producer else []
     merged, end = list[tuple[int, int]](), 0
     for first, last in sorted([*known, *gaps]):
@@ -243,7 +253,12 @@ def select_all(database: sqlite3.Connection, table: str) -> list[Row]:
 def write_snapshot(copy: Path, snapshot: Snapshot, *, durable: bool) -> None:
     """Save a snapshot in the file `copy`. Without `durable`, a power cut may bring back an earlier snapshot."""
     content = msgspec.msgpack.encode(snapshot)
-    with os.fdopen(open_private(copy), "wb", buffering=0) as output:
+    try:
+        descriptor = open_private(copy)
+    except PermissionError:  # Otherwise the snapshot would stay outdated, unnoticed.
+        copy.unlink()
+        descriptor = open_private(copy)
+    with os.fdopen(descriptor, "wb", buffering=0) as output:
         # To change a part of a block, the system must read the block first. A bad sector would prevent every write.
         padding = bytes(-(8 + len(content)) % BLOCK)
         old_bytes = os.fstat(output.fileno()).st_size
@@ -597,7 +612,10 @@ def _replace_outdated(database: sqlite3.Connection, event: Row) -> None:
 
 
 def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> None:
-    """Replace the copied identity and streams with the snapshot's. Higher counters stay if they are plausible."""
+    """Replace the copied identity and streams with the snapshot's. A newer key and plausible higher counters stay."""
+    for stored, saved in zip(select_all(database, "device"), snapshot.get("device", []), strict=False):
+        if saved["keyid"] in (stored["keyid_before"] or "") and KEYID.fullmatch(stored["keyid"]):
+            saved.update({name: stored[name] for name in ("keyid", "keyid_before", "rotating")})
     streams = {row["project"]: row for row in select_all(database, "streams")}
     for table, rows in snapshot.items():
         for row in rows:
@@ -694,7 +712,8 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool, is_in_doubt:
         ))), total(rejected) FROM streams s""").fetchone()
     # If the WAL lacks changes, a dropped event may have come back, and would hide the loss of a rejected one.
     lost_rejected = max(0, rejected_before if is_in_doubt else rejected_before - rejected)
-    return _Report(saved, int(lost_pending + lost_rejected) if has_snapshot else None)
+    [producer] = database.execute("SELECT tenant || '/' || device FROM device").fetchone()
+    return _Report(saved, int(lost_pending + lost_rejected) if has_snapshot else None, producer=producer)
 
 
 def _read_first_id(page: bytes) -> int:
