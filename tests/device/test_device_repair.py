@@ -191,15 +191,21 @@ def test_a_repair_after_a_power_cut_does_not_undo_a_key_rotation(synced: list[by
 
 
 def test_an_outdated_snapshot_does_not_undo_a_key_rotation(plane: Plane, home: Path, opened: Opened):
-    """The snapshot stays outdated if its write fails."""
+    """The snapshot stays outdated if its write fails. Events 2 and 3 are only in other versions of the pages."""
     outdated = (home / "device.db-copy").read_bytes()
-    with Device(home) as device:
+    with Device(running := home.rename(home.with_name("running"))) as device:
         keyid = device.rotate_key()
+        send(device, 1)
+        wal_bytes = (running / "device.db-wal").stat().st_size
+        send(device, 2, 3)
+        with closing(sqlite3.connect(running / "device.db")) as database:
+            database.execute("PRAGMA wal_checkpoint").fetchall()
+        shutil.copytree(running, home)
     (home / "device.db-copy").write_bytes(outdated)
-    scribble(home / "device.db", 0)
-    send(device := opened(home), 1)
-    device.sync()
-    assert (device.status().identity.keyid, plane.numbers("sensor")) == (keyid, [1])
+    os.truncate(home / "device.db-wal", wal_bytes)
+    rebuild(home / "device.db")
+    (device := opened(home)).sync()
+    assert (device.status().identity.keyid, plane.numbers("sensor")) == (keyid, [1, 2, 3])
 
 
 def test_a_snapshot_without_write_permission_is_replaced(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -250,15 +250,19 @@ def select_all(database: sqlite3.Connection, table: str) -> list[Row]:
     return [dict(zip(names, row, strict=True)) for row in rows]
 
 
+def _open_snapshot(copy: Path) -> int:
+    """Replace a snapshot that may not be written. It would otherwise stay outdated, unnoticed."""
+    with suppress(PermissionError):
+        return open_private(copy)
+    copy.unlink()
+    sync_folder(copy.parent)
+    return open_private(copy)
+
+
 def write_snapshot(copy: Path, snapshot: Snapshot, *, durable: bool) -> None:
     """Save a snapshot in the file `copy`. Without `durable`, a power cut may bring back an earlier snapshot."""
     content = msgspec.msgpack.encode(snapshot)
-    try:
-        descriptor = open_private(copy)
-    except PermissionError:  # Otherwise the snapshot would stay outdated, unnoticed.
-        copy.unlink()
-        descriptor = open_private(copy)
-    with os.fdopen(descriptor, "wb", buffering=0) as output:
+    with os.fdopen(_open_snapshot(copy), "wb", buffering=0) as output:
         # To change a part of a block, the system must read the block first. A bad sector would prevent every write.
         padding = bytes(-(8 + len(content)) % BLOCK)
         old_bytes = os.fstat(output.fileno()).st_size
@@ -270,7 +274,8 @@ def write_snapshot(copy: Path, snapshot: Snapshot, *, durable: bool) -> None:
 def discard_snapshot(file: Path) -> None:
     """Empty the snapshot durably. Raises HomeUnusable."""
     try:
-        with os.fdopen(open_private(Path(f"{file}-copy"), os.O_TRUNC), "wb") as copy:
+        with os.fdopen(_open_snapshot(Path(f"{file}-copy")), "wb") as copy:
+            copy.truncate(0)
             os.fsync(copy.fileno())
     except OSError as error:
         raise file_error(file, "written", error) from None
@@ -612,10 +617,7 @@ def _replace_outdated(database: sqlite3.Connection, event: Row) -> None:
 
 
 def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> None:
-    """Replace the copied identity and streams with the snapshot's. A newer key and plausible higher counters stay."""
-    for stored, saved in zip(select_all(database, "device"), snapshot.get("device", []), strict=False):
-        if saved["keyid"] in (stored["keyid_before"] or "") and KEYID.fullmatch(stored["keyid"]):
-            saved.update({name: stored[name] for name in ("keyid", "keyid_before", "rotating")})
+    """Replace the copied identity and streams with the snapshot's. Higher counters stay if they are plausible."""
     streams = {row["project"]: row for row in select_all(database, "streams")}
     for table, rows in snapshot.items():
         for row in rows:
@@ -629,8 +631,14 @@ def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> None:
 
 
 def _drop_older_identity(database: sqlite3.Connection, snapshot: Snapshot) -> Snapshot:
-    """If the copied rows and the snapshot describe two devices, drop the older one. Return the snapshot to use."""
+    """If the copied rows and the snapshot describe two devices, drop the older one. Return the snapshot to use.
+
+    If the snapshot has missed a key rotation, it gets the keys of the copied row.
+    """
     for stored, saved in zip(select_all(database, "device"), snapshot.get("device", []), strict=False):
+        is_rotated = saved["keyid"] in (stored["keyid_before"] or "") and KEYID.fullmatch(stored["keyid"])
+        if is_rotated and stored["generation"] == saved["generation"]:
+            saved.update({name: stored[name] for name in ("keyid", "keyid_before", "rotating")})
         # Each enrolment has a new key. With the same key, the generation is only damaged.
         if stored["keyid"] == saved["keyid"] or stored["generation"] == saved["generation"]:
             break
