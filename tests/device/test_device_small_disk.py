@@ -21,6 +21,7 @@ from postseal.database.access import Access
 from postseal.device import Device, Event, OutboxFull, SyncReport, enrolment
 from postseal.device.sending import outbox
 from postseal.device.storage.home import Home
+from postseal.device.storage.repair import list_losses
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
 
@@ -662,43 +663,72 @@ def test_a_full_disk_does_not_hide_a_damaged_outbox(plane: Plane, small_home: Pa
     assert sum("too full to repair" in each.text for each in Device.inspect(small_home).conditions) == 1
 
 
-@pytest.mark.soak  # A loop device needs the real root user.
-@pytest.mark.parametrize("is_open", [False, True])
-def test_a_full_disk_with_small_blocks_kills_no_process(plane: Plane, tmp_path: Path, *, is_open: bool):
-    """Regression: the WAL index had holes, and writing to one through its memory map raised SIGBUS."""
+@pytest.fixture
+def small_blocks(tmp_path: Path) -> Iterator[Path]:
+    """A home on ext4 with blocks of 1 KiB. Its loop device needs the real root user, so its tests are marked `soak`."""
     image, disk = tmp_path / "image", tmp_path / "disk"
     disk.mkdir()
-    subprocess.run(["mkfs.ext4", "-q", "-b", "1024", image, "8M"], check=True, capture_output=True)
+    subprocess.run(["mkfs.ext4", "-q", "-b", "1024", image, "16M"], check=True, capture_output=True)
     subprocess.run(["mount", "-o", "loop", image, disk], check=True)
-    try:
-        enrol(plane, home := disk / "home")
-        with Device(home) as device:
-            device.send_all([Event("heartbeat", beat(1))] * 300)
-        for free_kib in (*range(0, 64, 4), *range(64, 320, 16)):
-            run_program(home, WORK_ON_FULL_DISK.format(free_kib=free_kib, is_open=is_open))
-        assert plane.numbers("sensor") == [1] * 300
-    finally:
-        subprocess.run(["umount", disk], check=True)
+    yield disk / "home"
+    subprocess.run(["umount", "--lazy", disk], check=True)
 
 
-WORK_ON_FULL_DISK = """
-import contextlib, pathlib
-from postseal.errors import DeviceError
-others = pathlib.Path(home).with_name("others")
-others.unlink(missing_ok=True)
-device = Device(home) if {is_open} else None
-pathlib.Path(home, "reserve").unlink(missing_ok=True)
-with others.open("wb", buffering=0) as file:
-    for size in (1 << 16, 1_024, 1_024):
-        with contextlib.suppress(OSError):
-            while file.write(bytes(size)):
-                pass
+def leave_free(home: Path, kib: int) -> None:
+    with home.with_name("others").open("wb", buffering=0) as file:
+        for size in (1 << 16, 1_024, 1_024):
+            with suppress(OSError):
+                while file.write(bytes(size)):
+                    pass
+            os.fsync(file.fileno())
+        file.truncate(file.tell() - kib * 1_024)
         os.fsync(file.fileno())
-    file.truncate(file.tell() - {free_kib} * 1_024)
-    os.fsync(file.fileno())
-device = device or Device(home)
+
+
+WORK_DESPITE_ERRORS = """
+import contextlib
+from postseal.errors import DeviceError
+device = Device(home)
 large_commit = lambda: device._store.write("UPDATE events SET ended_ms = ?", time.time_ns() // 1_000_000)
 for call in (large_commit, device.sync, device.status):
     with contextlib.suppress(DeviceError):
         call()
 """
+
+
+@pytest.mark.soak
+def test_a_full_disk_with_small_blocks_kills_no_process(plane: Plane, small_blocks: Path):
+    """Regression: the WAL index had holes, and writing to one through its memory map raised SIGBUS."""
+    enrol(plane, small_blocks)
+    with Device(small_blocks) as device:
+        device.send_all([Event("heartbeat", beat(1))] * 300)
+    for kib in (*range(0, 64, 4), *range(64, 320, 16)):
+        (small_blocks / "reserve").unlink(missing_ok=True)
+        leave_free(small_blocks, kib)
+        run_program(small_blocks, WORK_DESPITE_ERRORS)
+    assert plane.numbers("sensor") == [1] * 300
+
+
+@pytest.mark.soak
+def test_an_idle_process_does_not_block_a_full_disk_with_small_blocks(plane: Plane, small_blocks: Path):
+    enrol(plane, small_blocks)
+    run_program(small_blocks, "send(Device(home), 1)")
+    with Device(small_blocks):
+        leave_free(small_blocks, 0)
+        run_program(small_blocks, "Device(home).sync()")
+    assert plane.numbers("sensor") == [1]
+
+
+def test_a_commit_without_the_wal_index_hides_no_loss(home: Path):
+    """Regression: the commit reused a sequence and replaced the snapshot, which was the only trace of the loss."""
+    run_program(home, "send(device := Device(home), 1); os._exit(0)")
+    for suffix in ("wal", "shm"):
+        (home / f"device.db-{suffix}").unlink()
+    with (
+        patch("postseal.device.storage.store.lacks_room_for_index", return_value=True),
+        Device(home) as device,
+        pytest.raises(OutboxFull),
+    ):
+        device.send("heartbeat", beat(2))
+    Device(home).close()
+    assert list_losses(home / "device.db") == [1]

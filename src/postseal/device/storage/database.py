@@ -28,7 +28,7 @@ BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
 WAL_INDEX_BYTES: Final = 32 << 10
-INDEX_ROOM_BYTES: Final = 128 << 10  # For the WAL index, and the commit that fills it. The largest creates the schema.
+INDEX_ROOM_BYTES: Final = 128 << 10  # For the WAL index and the first commit, which may create the schema.
 COLUMN_BYTES: Final = 144  # An event's row without its payload, project and idempotency key.
 INDEX_BYTES: Final = 40  # An event's three index entries without its project and idempotency key.
 INDEX_FILL: Final = 0.85  # The used part of an index page.
@@ -193,6 +193,7 @@ def has_unallocated_index(file: Path) -> bool:
 
     SQLite maps the index into memory, and allocates it by writing one byte in every 4 KiB. With smaller blocks, that
     leaves holes until the first commit. On a full disk, a write to a hole raises SIGBUS.
+    The index grows again for every 16 MiB of WAL. That growth is not guarded.
     """
     if sys.platform != "linux" or not system.has_small_blocks(file.parent):
         return False

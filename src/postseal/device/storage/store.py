@@ -36,6 +36,7 @@ from postseal.device.storage.database import (
     MESSAGES,
     READ_ERRORS,
     VERSION,
+    WAL_INDEX_BYTES,
     Checksum,
     Damaged,
     Inode,
@@ -217,6 +218,8 @@ class Store:
             if durable and (file_size(self._lock_file) != WAL_SAFE or not self._has_secured_wal):
                 self._secure_wal(current)
             connection = self._move_to_new_file(current) if file_size(self._lock_file) == WAL_FAILED else current
+            if durable and connection is not self._connection:
+                self._require_current(connection)
             if self._may_have_index_holes:  # A large commit could take the space that its own index then lacks.
                 self._allocate_wal_index(connection)
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
@@ -349,6 +352,14 @@ class Store:
         require_same_device(self._folder, owner)
         self.owner = owner
 
+    def _require_current(self, connection: sqlite3.Connection) -> None:
+        """Check a connection that has no WAL index. Its commit would replace a snapshot that shows a loss.
+
+        The disk is too full for a repair, and uploads must go on. So this raises OutboxFull, and not Damaged.
+        """
+        if (snapshot := repair.read_snapshot(self.file)) is not None and contradicts(connection, snapshot):
+            raise disk_full(self.file)
+
     def _allocate_wal_index(self, connection: sqlite3.Connection) -> None:
         """Commit a single page. The first commit writes to all blocks of the WAL index."""
         if has_unallocated_index(self.file):
@@ -411,7 +422,7 @@ class Store:
         [pages] = connection.execute("PRAGMA page_count").fetchone()
         copy = Path(f"{self.file}.repaired")
         repair.delete_unfinished(self.file)
-        if (copy_bytes := pages * repair.PAGE) > self.space.spare_bytes(0, copy_bytes):
+        if (copy_bytes := pages * repair.PAGE + WAL_INDEX_BYTES) > self.space.spare_bytes(0, copy_bytes):
             repair.delete_damaged(self.file)
         if copy_bytes > self.space.spare_bytes(0, copy_bytes):
             self._rewrite_files(connection)
@@ -530,10 +541,13 @@ class Store:
         connection = None
         with holding(self._lock), translate_disk_errors(self.file), translate_errors(self.file):
             self.require_usable()
-            self._close_unsafe_connection()
+            self._check_files_in_use()
             try:
                 connection = self._connection or self._open(is_immutable=is_immutable)
                 yield connection
+                # Once the disk is full, an idle connection with such an index could neither write nor let others write.
+                if self._may_have_index_holes and not file_size(self._wal):
+                    self._disconnect()
             except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
                 self._note_write_error(error)
                 if connection is not None and connection is not self._connection:
@@ -556,15 +570,13 @@ class Store:
                 if connection is not None and connection is not self._connection:
                     connection.close()
 
-    def _close_unsafe_connection(self) -> None:
-        """Close the connection if using it could lose writes or kill the process. Raises Damaged."""
+    def _check_files_in_use(self) -> None:
+        """Close the connection if its files were replaced. Raises Damaged if it has lost its WAL index."""
         if self._connection is not None and self._is_replaced():
             self._save_deleted_wal(self._connection)
             self._disconnect()  # Writes to the old files would be lost.
         if self._has_lost_wal_index():
             raise Damaged(self.inode)
-        if self._may_have_index_holes and lacks_room_for_index(self.file):
-            self._disconnect()
 
     def _is_falsely_full(self, error: Exception) -> bool:
         """Whether damage explains SQLITE_FULL. SQLite also returns that code for a page number beyond its limit."""
