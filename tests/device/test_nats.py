@@ -754,6 +754,21 @@ async def test_sender_ignores_a_large_reply(broker: Broker, client: Client):
         assert (await sender.send(push("a"))).delivered
 
 
+@pytest.mark.parametrize(("sequence", "is_delivered"), [(0, False), (7, True)])
+async def test_sender_accepts_a_duplicate_only_with_its_sequence(
+    broker: Broker, client: Client, sequence: int, is_delivered: bool
+):
+    """Regression: a 2.10 cluster acknowledged the retry of a message that its full stream had refused."""
+
+    async def reply(message: Msg) -> None:
+        await message.respond(b'{"stream":"POSTSEAL_DELIVERIES_a","seq":%d,"duplicate":true}' % sequence)
+
+    await client.subscribe("postseal.deliveries.a.>", cb=reply)
+    await client.jetstream().account_info()  # The round trip confirms the subscription.
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        assert (await sender.send(push("a"))).delivered == is_delivered
+
+
 async def test_sender_spends_no_attempt_on_a_broker_restart(broker: Broker, client: Client):
     await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
     async with configured_sender(Settings(nats_url=broker.url), 1) as sender:

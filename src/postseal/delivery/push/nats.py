@@ -155,7 +155,7 @@ class NatsSender:
         if header_bytes + len(request.body) > client.max_payload:  # The broker would close the connection.
             return _TOO_LARGE
         try:
-            await client.jetstream().publish(
+            ack = await client.jetstream().publish(
                 f"{prefix}.{project}.{name}", request.body, timeout=self._timeout_s, stream=stream, headers=headers
             )
         except (APIError, NoStreamResponseError) as error:
@@ -169,6 +169,14 @@ class NatsSender:
             advice = (
                 f"JetStream is unavailable, or has no stream {stream} with the subjects {prefix}.>. "
                 "Check that the stream exists and has a leader, and that the broker and the account have room."
+            )
+            return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
+        # A cluster on nats-server 2.10 remembers the id of a message that it has refused. It then acknowledges a retry
+        # as a duplicate, but without a sequence.
+        if not ack.seq:
+            advice = (
+                f"The stream {stream} knows the message's id, but has not stored the message. Make room in the stream. "
+                "A retry succeeds after the stream's duplicate window. Upgrade nats-server to avoid this wait."
             )
             return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
         return AttemptResult()
