@@ -383,6 +383,8 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
         ("http", response(407), "password in egress_proxy"),
         ("http", response(403, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "egress_proxy_resolves"),
         ("http", response(429, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "rate limit"),
+        ("http", response(302, "X-Squid-Error: 302 Access Denied"), "Allow the receiver"),
+        ("http", response(404, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "Allow the receiver"),
         ("http", response(403, "Proxy-Status: egress; error=http_request_denied"), "egress_proxy_resolves"),
         ("http", response(403, "Proxy-Status: egress; received-status=403"), ""),
         ("http", response(503, "X-Squid-Error: ERR_CONNECT_FAIL 111"), ""),

@@ -61,7 +61,7 @@ CONTENT_STATUSES = {400, 409, 413, 415, 422}
 PROXY_CHECK_TIMEOUT_S = 2.0
 PROXY_MAX_STALE_S = 600.0
 """How long the proxy's last known addresses are used if its lookup is slow or fails."""
-PROXY_DOWN = "The proxy is unavailable or does not respond. Check the proxy and the setting egress_proxy."
+PROXY_DOWN = "The proxy is unavailable or does not respond. Check the proxy, its connection limit and egress_proxy."
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
 _STATUS_LINE = re.compile(rb"[\r\n]*HTTP/\d\.\d (\d{3})(?!\S)")
@@ -72,6 +72,7 @@ _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egre
     429: "Raise its rate limit.",
 }
 # The errors of X-Squid-Error and of Proxy-Status (RFC 9209).
+_DENIAL = re.compile("ERR_ACCESS_DENIED|Access Denied")
 _DNS_ERROR = re.compile("ERR_DNS_FAIL|dns_")
 _OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|connection_limit|.*_ip_prohibited")
 _ROUTE_ERROR = re.compile("ERR_CONNECT_FAIL (101|113)|destination_ip_unroutable")  # ENETUNREACH, EHOSTUNREACH
@@ -752,6 +753,12 @@ async def _connect(sock: socket.socket, peer: tuple[str, int]) -> None:
         raise OSError(code, os.strerror(code))
 
 
+def is_denied_by_squid(response: Response) -> bool:
+    """Whether a rule of Squid has refused the request. The rule can choose the status, such as a redirect."""
+    is_failure = response.status >= HTTPStatus.MULTIPLE_CHOICES
+    return is_failure and bool(_DENIAL.search(response.headers.get("x-squid-error", "")))
+
+
 def check_proxy_response(response: Response, origin: Origin) -> None:
     """Raise ProxyFailed or ReceiverSilent for a proxy's error response, unless it may be the receiver's.
 
@@ -768,7 +775,7 @@ def check_proxy_response(response: Response, origin: Origin) -> None:
         return
     if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
         return  # The receiver's own proxy has probably sent this.
-    if fix := _FIX_BY_REFUSAL.get(status):
+    if fix := _FIX_BY_REFUSAL.get(status) or (is_denied_by_squid(response) and _FIX_BY_REFUSAL[HTTPStatus.FORBIDDEN]):
         if status == HTTPStatus.FORBIDDEN and origin.address is not None:
             fix += " If they allow names only, set egress_proxy_resolves."
         raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). {fix}")

@@ -306,17 +306,12 @@ class HttpSender:
         result = classify_response(response.status, response.headers, self._now())
         if is_relayed and result.retry_after_s is None:  # Waiting is right, whichever proxy has asked for it.
             connections.check_proxy_response(response, connection.origin)
-        elif self.pool.proxy and result.retry_after_s is None and _is_denied_by_squid(response):
+        elif self.pool.proxy and result.retry_after_s is None and connections.is_denied_by_squid(response):
+            # A proxy that inspects TLS sends its refusal inside the tunnel.
             advice = "Squid denies the request. Check the rules of the egress proxy, and of the receiver's own proxy."
             result = replace(result, ours=True, advice=advice)
         self._record(attempt, response.status)
         return result
-
-
-def _is_denied_by_squid(response: connections.Response) -> bool:
-    """Whether the response is Squid's refusal. A proxy that inspects TLS sends it inside the tunnel."""
-    error = response.headers.get("x-squid-error", "")
-    return response.status == HTTPStatus.FORBIDDEN and error.startswith("ERR_ACCESS_DENIED")
 
 
 @lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
