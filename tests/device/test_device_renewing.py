@@ -4,7 +4,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -16,7 +16,7 @@ from postseal.device.identity import KeyStore, read_identity
 from postseal.device.network.http import HttpClient
 from postseal.device.network.responses import Response
 from postseal.device.storage.repair import select_all
-from postseal.errors import HomeUnusable
+from postseal.errors import HomeUnusable, KeyUnusable
 
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
 
@@ -86,6 +86,23 @@ def test_rotation_finishes_long_after_its_response_was_lost(
     device.sync()
     assert (device.status().identity.keyid, device.status().identity.rotating) == (began, None)
     assert device.status().streams[0].pending == 0
+
+
+@pytest.mark.parametrize("call", [Device.sync, Device.rotate_key])
+@pytest.mark.parametrize("arrives", [True, False])
+def test_a_rotation_that_the_service_has_accepted_finishes_without_the_old_key(
+    home: Path, monkeypatch: pytest.MonkeyPatch, call: Callable[[Device], object], *, arrives: bool
+):
+    with Device(home) as device, monkeypatch.context() as patched:
+        cut_at(patched, KEYS, arrives=arrives)
+        with pytest.raises(Unreachable):
+            device.rotate_key()
+        before = device.status().identity
+    (home / "keys" / f"{before.keyid}.pem").unlink()
+    with Device(home) as device, suppress(KeyUnusable):
+        call(device)
+    after = Device.inspect(home).identity
+    assert (after.keyid, after.rotating) == ((before.rotating, None) if arrives else (before.keyid, before.rotating))
 
 
 def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane: Plane, device: Device):

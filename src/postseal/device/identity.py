@@ -680,7 +680,7 @@ class Renewer:
         """Switch to a new key and return its id. Raises Unreachable, NotEnrolled and HomeUnusable."""
         with self._home.lock("renewing"):
             identity = read_identity(self._store)
-            signer, key = self._keys.find(identity.keyid), None  # Fail before a rotation is recorded.
+            signer, key = self._find_signer(identity), None  # Fail before a rotation is recorded.
             if identity.rotating:
                 try:
                     key = self._keys.find(identity.rotating)
@@ -767,7 +767,17 @@ class Renewer:
 
     def _finish_rotation(self, identity: Identity) -> None:
         if identity.rotating is not None:
-            self._switch_key(self._keys.find(identity.rotating), self._keys.find(identity.keyid), identity)
+            self._switch_key(self._keys.find(identity.rotating), self._find_signer(identity), identity)
+
+    def _find_signer(self, identity: Identity) -> SigningKey:
+        """Return the current key. If it is unusable, return the key of a rotation that the service has accepted."""
+        try:
+            return self._keys.find(identity.keyid)
+        except KeyUnusable:
+            with suppress(DeviceError):  # The current key's error has the better advice.
+                if identity.rotating and not self._register(key := self._keys.find(identity.rotating), key, identity):
+                    return key
+            raise
 
     def _switch_key(self, key: SigningKey, signer: SigningKey, identity: Identity) -> None:
         self._keys.give_to_owner(key.keyid)  # The key of an interrupted rotation may have been restored by root.
