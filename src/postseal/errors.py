@@ -292,7 +292,7 @@ class KeyUnusable(HomeUnusable):
         super().__init__(
             problem,
             advice
-            or "Restore it, or ask an operator for a code (`postseal device invite --add-key`) and run "
+            or "Restore the key, or ask an operator for a code (`postseal device invite --add-key`) and run "
             "`postseal device init --code CODE`. Pending events are kept.",
             code=code,
         )

@@ -7,6 +7,7 @@ import sqlite3
 import subprocess
 import threading
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -17,8 +18,10 @@ from test_device_presence import REPORT, shown
 
 from disks import in_own_namespace, mounted, read_only
 from postseal.device import Device, Event, report, system
+from postseal.device.enrolment import enrol
 from postseal.device.storage import repair
 from postseal.device.storage.database import database_error
+from postseal.device.storage.home import Home
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Repaired
 from postseal.wire.report import REPORT_PATH
 from until import until
@@ -368,3 +371,15 @@ def test_a_damaged_key_is_reported_while_a_gap_needs_a_filler(plane: Plane, home
     with pytest.raises(KeyUnusable, match="until the key is usable"):
         opened(home).sync()
     assert (shown(plane).status, shown(plane).blocked_reason) == ("blocked", "key_unusable")
+
+
+def test_a_rename_without_the_key_names_the_way_on(plane: Plane, home: Path, opened: Opened):
+    """Regression: the advice was to ask for a code, which a retired device cannot get."""
+    with Device(home) as device:
+        device.send("acme.unknown", {})
+    next((home / "keys").iterdir()).unlink()
+    rename = partial(enrol, Home(home), url=plane.url, tenant=plane.tenant, device="new", code=plane.invite("new"))
+    with pytest.raises(KeyUnusable, match="--skip-sync"):
+        rename()
+    rename(skip_sync=True)
+    assert opened(home).status().identity.device == "new"

@@ -223,7 +223,7 @@ def test_waiting_result_is_sent_before_the_name_changes(plane: Plane, home: Path
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)
         device.receive(echo)
-        with pytest.raises(DeviceError, match="wait outside the outbox"):
+        with pytest.raises(DeviceError, match=r"wait outside the outbox.*delete .*results"):
             plane.enrol(home, "second")
     plane.enrol(home, "third")
     assert commands.result(command, wait_s=0) == {"number": 1}

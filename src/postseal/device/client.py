@@ -182,6 +182,7 @@ class Device:
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
         """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled.
 
+        A fault of the disk or the key raises OutboxFull or HomeUnusable. Readable events are still uploaded.
         If batches time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
         A request times out within 40 s, or 70 s after a timeout in an earlier run.
         Repeated timeouts extend that to 4 minutes.
@@ -449,12 +450,12 @@ class Device:
 
     @hides_locals
     def rotate_key(self) -> str:
-        """Switch to a new signing key and return its id. Raises Unreachable and NotEnrolled."""
+        """Switch to a new signing key and return its id. Raises the errors of `sync`."""
         return self._with_workers(lambda workers: workers.renewer.rotate_key())
 
     @hides_locals
     def recover(self) -> None:
-        """After a restore or a clone, rotate the key and resume the streams. Raises Unreachable and NotEnrolled."""
+        """After a restore or a clone, rotate the key and resume the streams. Raises the errors of `sync`."""
         with self._home.pause_syncing():
             try:
                 self._with_workers(lambda workers: workers.syncer.recover(workers.upkeep.http, workers.renewer))

@@ -360,7 +360,10 @@ def _leaving_device(home: Home, store: Store, keys: KeyStore, *, skip_sync: bool
             results = Results(home, Outbox(store, keys), lambda: None)
             results.resume(read_identity(store))
             if results.waiting():
-                advice = f"Fix the cause that `postseal device status` shows. {again}"
+                advice = (
+                    "Fix the cause that `postseal device status` shows. If that is impossible, delete"
+                    f" {home.results}, and their senders get no results. {again}"
+                )
                 raise DeviceError("results of the previous device's commands wait outside the outbox", advice)
             if not skip_sync:
                 _flush_outbox(home, store, keys)
@@ -392,6 +395,8 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
         except Unreachable as error:
             advice = f"Run the command again. {advice}"
             raise Unreachable(f"{problem}: {error.problem}", error.retry_after_s, advice, code=error.code) from None
+        except KeyUnusable as error:  # The usual advice is a code for the same name, which a retired device cannot get.
+            raise KeyUnusable(f"{problem}: {error.problem}", f"Restore the key. {advice}") from None
         except NotEnrolled as error:
             raise NotEnrolled(
                 f"{problem}: the service at its URL does not accept it", advice, code=error.code
@@ -435,7 +440,12 @@ def _require_empty_outbox(database: sqlite3.Connection) -> None:
     if count:
         tenant, url = database.execute("SELECT tenant, url FROM device").fetchone()
         problem = f"{count} events of tenant {tenant} wait here for {url}, and may not go to another tenant"
-        raise DeviceError(problem, "Stop the application, sync, and repeat with the same code. Or choose another home.")
+        advice = (
+            "Stop the application, and sync. Rejected events stay, and so do the events of a project that the device"
+            " has left: delete them with `postseal device outbox drop`. Then repeat this command with the same code."
+            " Or choose another home."
+        )
+        raise DeviceError(problem, advice)
 
 
 def _hash_code(code: str) -> str:

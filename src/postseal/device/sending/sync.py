@@ -245,9 +245,10 @@ class Syncer:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
         if gaps := {each.project: each.gap_cause for each in self._senders.values() if each.gap_cause}:
             causes = name_projects([f"{project}: {cause.problem}" for project, cause in gaps.items()])
-            remedy = "the key is usable" if isinstance(error, KeyUnusable) else "the outbox is writable"
+            lacks_key = isinstance(error, KeyUnusable)  # The causes' advice is about an unwritable outbox.
+            remedy = "the key is usable" if lacks_key else "the outbox is writable"
             text = f"{causes}. Readers get no later events, possibly until {remedy}"
-            advice = _join_advice([*(cause.advice for cause in gaps.values()), advice])
+            advice = advice if lacks_key else _join_advice([*(cause.advice for cause in gaps.values()), advice])
             conditions.report("closing gaps", "gap_open", text, advice)
             problem = f"{problem}. {text}"
         elif had_gap or (report.acknowledged and not other):  # An earlier process may have reported a gap.
