@@ -2,9 +2,9 @@
 
 * `send`: the latency of durable sends and the peak memory, before and after queueing `--queued` events
 * `sync`: uploading `--offline` events over one connection, and the share of that time spent waiting for the service
-* `month`: uploading `--month` events, which far exceed the service's window and burst
+* `month`: uploading `--month` events, which far exceed the service's window
 
-The service runs two processes. Writes `bench/results/device.json`.
+The service runs two processes, with a raised rate limit. Writes `bench/results/device.json`.
 """
 
 import argparse
@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.rig import Site, peak_rss_mib, publish, site, workspace
+from bench.rig import RAISED_LIMIT, Site, peak_rss_mib, publish, site, workspace
 from postseal.database.pool import Database, Part
 from postseal.device import Device, Event
 from postseal.device.enrolment import enrol
@@ -43,7 +43,7 @@ def main() -> None:
     parser.add_argument("--month", type=int, default=100_000, help="events of a device that was long away")
     parser.add_argument("--queued", type=int, default=1_000_000, help="events that wait while one more is sent")
     options = parser.parse_args()
-    with workspace() as folder, site(folder, "home", {}) as measured_site:
+    with workspace() as folder, site(folder, "home", RAISED_LIMIT) as measured_site:
         figures = {
             "send": sending(measured_site, folder / "sending", options.queued),
             "sync": syncing(measured_site, folder / "syncing", options.offline),

@@ -9,7 +9,18 @@ from typing import Any
 
 import psycopg
 
-from bench.rig import BATCH, BATCH_CONNECTIONS, bytes_per_event, database, enrolled, in_order, publish, site, workspace
+from bench.rig import (
+    BATCH,
+    BATCH_CONNECTIONS,
+    RAISED_LIMIT,
+    bytes_per_event,
+    database,
+    enrolled,
+    in_order,
+    publish,
+    site,
+    workspace,
+)
 from postseal.database.access import Access
 from postseal.recovery.archive import Folder, archive
 from postseal.recovery.cells import number_cell, open_cell
@@ -20,7 +31,7 @@ from postseal.settings import Settings
 def run(folder: Path, events: int) -> dict[str, Any]:
     """Send events and archive them, twice. Then send them a third time and move the tenant."""
     results: dict[str, Any] = {"command": f"python -m bench.growing --events {events}"}
-    with site(folder, "source", {}) as source, database(folder / "target") as target:
+    with site(folder, "source", RAISED_LIMIT) as source, database(folder / "target") as target:
         devices = enrolled(source.access, [f"device-{n}" for n in range(BATCH_CONNECTIONS)])
         results["ingest"] = source.drive(in_order(devices, events, BATCH), BATCH, 600)
         results["bytes_per_event"] = bytes_per_event(source.access)

@@ -28,6 +28,7 @@ from bench.rig import (
     BATCH_CONNECTIONS,
     HERE,
     LOG_KIND,
+    RAISED_LIMIT,
     SERIES_KIND,
     TASK_STATUS,
     Device,
@@ -49,8 +50,6 @@ CONNECTIONS = 64
 # The highest expected rate determines how many envelopes are signed in advance.
 MAX_BATCHED_PER_S = 14_000
 MAX_SINGLE_PER_S = 7_000
-RAISED_LIMIT = {"sync_permits_per_s": 100_000}
-"""On a fast machine, a device whose process has few connections would exceed the default rate limit."""
 
 KIND = "bench.state"
 """The name has the length of `task-status`, so that the payloads have the same size."""

@@ -44,6 +44,8 @@ BATCH = 100
 BATCH_CONNECTIONS = 16
 PROCESSES = 2
 STOP_DEADLINE_S = 30
+RAISED_LIMIT = {"sync_permits_per_s": 100_000}
+"""A benchmark's devices send faster than the default rate limit allows."""
 
 
 @dataclass

@@ -26,6 +26,7 @@ import psycopg
 from bench.rig import (
     BATCH,
     BATCH_CONNECTIONS,
+    RAISED_LIMIT,
     STOP_DEADLINE_S,
     Device,
     Site,
@@ -69,7 +70,7 @@ def main() -> None:
     parser.add_argument("--warm-up", type=float, default=5, help="seconds in which the top rate is found")
     parser.add_argument("--expired", type=int, default=EXPIRED, help="how many payloads have expired")
     options = parser.parse_args()
-    with workspace() as folder, site(folder, "sweep", {"sweep": "false"}) as measured_site:
+    with workspace() as folder, site(folder, "sweep", {"sweep": "false", **RAISED_LIMIT}) as measured_site:
         results = run(measured_site, options.seconds, options.rounds, options.warm_up, options.expired)
     publish("sweep", results)
 
