@@ -6,6 +6,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -719,13 +720,29 @@ def test_an_idle_process_does_not_block_a_full_disk_with_small_blocks(plane: Pla
     assert plane.numbers("sensor") == [1]
 
 
+READ_OFTEN = """
+device = Device(home)
+for _ in range(300):
+    device.outbox.entries("pending")
+"""
+
+
+def test_readers_on_a_full_disk_do_not_deadlock(plane: Plane, small_home: Path | None):
+    """Regression: each had a shared lock and waited 30 s for the exclusive one."""
+    if small_home:
+        enrol(plane, small_home)
+        leave_free(small_home, 0)
+        with ThreadPoolExecutor() as threads:
+            assert list(threads.map(run_program, [small_home] * 3, [READ_OFTEN] * 3)) == [""] * 3
+
+
 def test_a_commit_without_the_wal_index_hides_no_loss(home: Path):
     """Regression: the commit reused a sequence and replaced the snapshot, which was the only trace of the loss."""
     run_program(home, "send(device := Device(home), 1); os._exit(0)")
     for suffix in ("wal", "shm"):
         (home / f"device.db-{suffix}").unlink()
     with (
-        patch("postseal.device.storage.store.lacks_room_for_index", return_value=True),
+        patch("postseal.device.storage.database.lacks_room_for_index", return_value=True),
         Device(home) as device,
         pytest.raises(OutboxFull),
     ):

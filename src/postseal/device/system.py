@@ -439,12 +439,29 @@ def turn_off_copy_on_write(folder: Path) -> None:
                 fcntl.ioctl(descriptor, FS_IOC_SETFLAGS, struct.pack("I", flags | FS_NOCOW_FL))
 
 
-def has_small_blocks(folder: Path) -> bool:
-    """Whether a folder's file system has blocks below 4 KiB, as a small ext4 partition does by default."""
+def has_small_holes(file: Path) -> bool:
+    """Whether a file has holes, on a file system whose blocks are below 4 KiB. A small ext4 has such blocks."""
     if sys.platform == "linux":
         with suppress(OSError):
-            return os.statvfs(folder).f_bsize < USUAL_BLOCK_BYTES
+            status = file.stat()
+            return status.st_blocks * 512 < status.st_size and os.statvfs(file).f_bsize < USUAL_BLOCK_BYTES
     return False
+
+
+def fill_holes(file: Path) -> bool:
+    """Allocate the holes of a file that this process has open. Return False if the disk is full. This needs /proc.
+
+    Closing a new descriptor would release the process's locks on the file, so this uses the existing descriptor.
+    """
+    if sys.platform == "linux":
+        for link in Path("/proc/self/fd").glob("*"):
+            try:
+                if link.samefile(file):
+                    os.posix_fallocate(int(link.name), 0, link.stat().st_size)
+            except OSError as error:
+                if error.errno in NO_SPACE:
+                    return False
+    return True
 
 
 def has_file_size_limit() -> bool:

@@ -5,7 +5,6 @@ import math
 import os
 import re
 import sqlite3
-import sys
 import time
 import zlib
 from collections.abc import Callable, Generator
@@ -28,7 +27,7 @@ BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
 WAL_INDEX_BYTES: Final = 32 << 10
-INDEX_ROOM_BYTES: Final = 128 << 10  # For the WAL index and the first commit, which may create the schema.
+INDEX_ROOM_BYTES: Final = WAL_INDEX_BYTES + (8 << 10)  # The file system may need blocks of its own.
 COLUMN_BYTES: Final = 144  # An event's row without its payload, project and idempotency key.
 INDEX_BYTES: Final = 40  # An event's three index entries without its project and idempotency key.
 INDEX_FILL: Final = 0.85  # The used part of an index page.
@@ -149,10 +148,9 @@ def create(file: Path) -> None:
     try:
         os.close(open_private(temporary, os.O_EXCL))
         with translate_errors(file), closing(connect(temporary)) as connection:
-            if lacks_room_for_index(temporary):
-                raise disk_full(file)
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # This works only before the first write.
             connection.execute("PRAGMA journal_mode = WAL")
+            open_index(connection, temporary)
             connection.executescript(f"BEGIN; {SCHEMA} COMMIT")
             connection.execute(f"PRAGMA user_version = {VERSION}")
             connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
@@ -188,26 +186,29 @@ def connect(file: Path, mode: str = "rw") -> sqlite3.Connection:
     return connection
 
 
-def has_unallocated_index(file: Path) -> bool:
-    """Whether the WAL index is missing or has holes, on a file system on which that can kill the process.
-
-    SQLite maps the index into memory, and allocates it by writing one byte in every 4 KiB. With smaller blocks, that
-    leaves holes until the first commit. On a full disk, a write to a hole raises SIGBUS.
-    The index grows again for every 16 MiB of WAL. That growth is not guarded.
-    """
-    if sys.platform != "linux" or not system.has_small_blocks(file.parent):
-        return False
-    index = _stat(Path(f"{file}-shm"))
-    return index is None or index.st_blocks * 512 < max(index.st_size, WAL_INDEX_BYTES)
-
-
 def lacks_room_for_index(file: Path) -> bool:
-    """Whether a connection that uses the WAL index could die of SIGBUS. See `has_unallocated_index`."""
+    """Whether the disk is too full to allocate the WAL index, which SQLite needs to share the database."""
     with suppress(OSError):
-        if has_unallocated_index(file):
+        if not exists(index := Path(f"{file}-shm")) or system.has_small_holes(index):
             total, free = system.disk_bytes(file.parent)
             return total > 0 and free < INDEX_ROOM_BYTES
     return False
+
+
+def open_index(connection: sqlite3.Connection, file: Path) -> None:
+    """Open the WAL index, and allocate all of it. If it does not fit, raise SQLite's error for that case.
+
+    SQLite maps the index into memory, and allocates it by writing one byte in every 4 KiB. With smaller blocks, that
+    leaves holes. On a full disk, a write to a hole would kill the process with SIGBUS.
+    SQLite extends the index for every 16 MiB of WAL, and those parts keep their holes.
+    """
+    if not lacks_room_for_index(file):
+        connection.execute("PRAGMA user_version").fetchall()
+        if not system.has_small_holes(index := Path(f"{file}-shm")) or system.fill_holes(index):
+            return
+    error = sqlite3.OperationalError("the WAL index does not fit")
+    error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE
+    raise error
 
 
 def contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
@@ -398,10 +399,10 @@ def check_files(file: Path, check: Callable[[sqlite3.Connection], bool]) -> bool
         if file.stat().st_size < repair.PAGE:  # Any connection deletes the WAL of an empty file.
             return False
         has_wal = exists(wal) and wal.stat().st_size > 0
-        if has_wal and lacks_room_for_index(file):
-            return False
         # A full disk has no room for a WAL index, and an immutable file needs none.
         with closing(connect(file, mode="ro" if has_wal else "ro&immutable=1")) as database:
+            if has_wal:
+                open_index(database, file)
             # With a snapshot, `contradicts` notices the commits that a damaged WAL header hides.
             is_damaged = repair.hides_commits if snapshot is None else repair.has_gap
             if check(database) and not (has_wal and is_damaged(wal)):

@@ -51,13 +51,13 @@ from postseal.device.storage.database import (
     file_inode,
     file_size,
     has_our_schema,
-    has_unallocated_index,
     has_unsent_beyond,
     is_damage,
     is_full,
     is_intact,
     lacks_room_for_index,
     may_be_read_fault,
+    open_index,
     result_code,
     translate_errors,
 )
@@ -131,7 +131,6 @@ class Store:
         self._writes = Counter[bool]()  # How often a thread of each queue got the file lock.
         self._has_secured_wal = False  # Reset for each connection, because SQLite hides a failed fsync on close.
         self._must_keep_wal = False  # SQLite may be ignoring damaged commits, which a repair can save.
-        self._may_have_index_holes = False  # See `has_unallocated_index`.
         self.is_stopping = False  # A shutdown waits for the threads that use the store.
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
@@ -220,8 +219,6 @@ class Store:
             connection = self._move_to_new_file(current) if file_size(self._lock_file) == WAL_FAILED else current
             if durable and connection is not self._connection:
                 self._require_current(connection)
-            if self._may_have_index_holes:  # A large commit could take the space that its own index then lacks.
-                self._allocate_wal_index(connection)
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             try:
                 connection.execute("BEGIN IMMEDIATE")
@@ -243,9 +240,11 @@ class Store:
         """Run a read transaction. This also works on a full or read-only disk."""
         # If it cannot create its WAL, SQLite reads only an immutable file. The write lock keeps the file unchanged.
         is_immutable = self._connection is None and system.refuses_new_files(self._folder)
+        # Without a WAL index, each connection needs SQLite's exclusive lock. Two that wait for it would deadlock.
+        is_exclusive = self._connection is None and lacks_room_for_index(self.file) and self._is_writable()
         with (
             self._repair_on_damage(),
-            self._write_lock(ignores_shutdown=False) if is_immutable else nullcontext(),
+            self._write_lock(ignores_shutdown=False) if is_immutable or is_exclusive else nullcontext(),
             self._connected(is_immutable=is_immutable) as connection,
         ):
             try:
@@ -359,14 +358,6 @@ class Store:
         """
         if (snapshot := repair.read_snapshot(self.file)) is not None and contradicts(connection, snapshot):
             raise disk_full(self.file)
-
-    def _allocate_wal_index(self, connection: sqlite3.Connection) -> None:
-        """Commit a single page. The first commit writes to all blocks of the WAL index."""
-        if has_unallocated_index(self.file):
-            connection.execute("PRAGMA synchronous = NORMAL")
-            self._verify(connection)
-            connection.execute(f"PRAGMA user_version = {VERSION}")
-        self._may_have_index_holes = False
 
     def _commit_durably(self, connection: sqlite3.Connection) -> None:
         try:
@@ -541,13 +532,14 @@ class Store:
         connection = None
         with holding(self._lock), translate_disk_errors(self.file), translate_errors(self.file):
             self.require_usable()
-            self._check_files_in_use()
+            if self._connection is not None and self._is_replaced():
+                self._save_deleted_wal(self._connection)
+                self._disconnect()  # Writes to the old files would be lost.
+            if self._has_lost_wal_index():
+                raise Damaged(self.inode)
             try:
                 connection = self._connection or self._open(is_immutable=is_immutable)
                 yield connection
-                # Once the disk is full, an idle connection with such an index could neither write nor let others write.
-                if self._may_have_index_holes and not file_size(self._wal):
-                    self._disconnect()
             except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
                 self._note_write_error(error)
                 if connection is not None and connection is not self._connection:
@@ -569,14 +561,6 @@ class Store:
             finally:
                 if connection is not None and connection is not self._connection:
                     connection.close()
-
-    def _check_files_in_use(self) -> None:
-        """Close the connection if its files were replaced. Raises Damaged if it has lost its WAL index."""
-        if self._connection is not None and self._is_replaced():
-            self._save_deleted_wal(self._connection)
-            self._disconnect()  # Writes to the old files would be lost.
-        if self._has_lost_wal_index():
-            raise Damaged(self.inode)
 
     def _is_falsely_full(self, error: Exception) -> bool:
         """Whether damage explains SQLITE_FULL. SQLite also returns that code for a page number beyond its limit."""
@@ -672,10 +656,6 @@ class Store:
         # SQLite would treat an empty file as a new database and delete its WAL.
         if self.inode is None or file_size(self.file) < repair.PAGE:
             raise Damaged
-        if lacks_room_for_index(self.file):  # With larger blocks, SQLite raises this error itself.
-            error = sqlite3.OperationalError("the WAL index does not fit")
-            error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE
-            raise error
         _sentinel.open()
         _connected_stores.add(self)
         self._must_keep_wal = True  # Until the checks below have passed.
@@ -683,8 +663,9 @@ class Store:
             # A connection that fails to open the WAL index can delete the WAL when it closes, without a checkpoint.
             # A read-only connection never deletes it, so it opens the index first.
             if file_size(self._wal):
-                stack.enter_context(closing(connect(self.file, mode="ro"))).execute("PRAGMA user_version").fetchall()
+                open_index(stack.enter_context(closing(connect(self.file, mode="ro"))), self.file)
             self._connection = connect(self.file)
+            open_index(self._connection, self.file)
             [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
         [version] = self._connection.execute("PRAGMA user_version").fetchone()
         has_our_header = (application_id, version) == (APPLICATION_ID, VERSION)
@@ -698,7 +679,7 @@ class Store:
         if snapshot is not None and contradicts(self._connection, snapshot):
             raise Damaged
         self._wal_inode, self._wal_index_inode = file_inode(self._wal), file_inode(self._wal_index)
-        self._must_keep_wal, self._may_have_index_holes = False, has_unallocated_index(self.file)
+        self._must_keep_wal = False
         return self._connection
 
     def _other_release(self, version: int) -> HomeUnusable:
@@ -738,7 +719,6 @@ class Store:
                         connection.close()
         if self._connection is None:
             _connected_stores.discard(self)
-            self._may_have_index_holes = False
 
     def _release_files(self) -> None:
         """Windows neither renames nor deletes an open file. The database must be closed, and its WAL must stay."""
