@@ -362,7 +362,7 @@ def _leaving_device(home: Home, store: Store, keys: KeyStore, *, skip_sync: bool
             if results.waiting():
                 advice = (
                     "Fix the cause that `postseal device status` shows. If that is impossible, delete"
-                    f" {home.results}, and their senders get no results. {again}"
+                    f" {home.results}. The senders of these commands then get no results. {again}"
                 )
                 raise DeviceError("results of the previous device's commands wait outside the outbox", advice)
             if not skip_sync:
@@ -395,8 +395,9 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
         except Unreachable as error:
             advice = f"Run the command again. {advice}"
             raise Unreachable(f"{problem}: {error.problem}", error.retry_after_s, advice, code=error.code) from None
-        except KeyUnusable as error:  # The usual advice is a code for the same name, which a retired device cannot get.
-            raise KeyUnusable(f"{problem}: {error.problem}", f"Restore the key. {advice}") from None
+        except KeyUnusable as error:  # The error's own advice may be a code, which a retired device cannot get.
+            advice = f"{error.advice} If the key is lost for good: {advice}"
+            raise KeyUnusable(f"{problem}: {error.problem}", advice) from None
         except NotEnrolled as error:
             raise NotEnrolled(
                 f"{problem}: the service at its URL does not accept it", advice, code=error.code

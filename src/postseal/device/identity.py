@@ -774,7 +774,7 @@ class Renewer:
         try:
             return self._keys.find(identity.keyid)
         except KeyUnusable:
-            with suppress(DeviceError):  # The current key's error has the better advice.
+            with suppress(KeyUnusable, NotEnrolled):  # The current key's error has the better advice.
                 if identity.rotating and not self._register(key := self._keys.find(identity.rotating), key, identity):
                     return key
             raise
