@@ -21,8 +21,9 @@ from running import DEADLINE_S, on, started
 from device.hostile import answer, between, forward, listening, problem, responding
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant, signing_key
+from postseal.cli import operations
 from postseal.database.access import Access
-from postseal.errors import PARTLY_DONE, Unavailable
+from postseal.errors import PARTLY_DONE, AdminError, Reason, StartupError, Unavailable
 from postseal.registry.operation import Operator
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -466,6 +467,25 @@ def test_a_failed_wait_does_not_advise_a_second_command(cli: Cli, url: str, send
     with proxy(url, lambda request: None if request.startswith(b"POST") else b"") as failing:
         ran = cli(*send, "--wait", 1, "--url", failing)
     assert ("Only the wait failed" in ran.err, "Try again" in ran.err) == (True, False)
+
+
+def test_a_wait_outlasts_an_outage_and_reports_a_lost_command(
+    local: Cli, send: tuple[str, ...], keys: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: the wait ended at the outage. After a failover, the advice began with "do not repeat it"."""
+    errors = [AdminError(Reason.NOT_FOUND, "no such command"), StartupError("cannot reach the database")]
+    run_locally = operations._run_locally
+
+    def fail_polls(*arguments: Any) -> object:
+        if arguments[3].method == "GET":
+            raise errors.pop()
+        return run_locally(*arguments)
+
+    monkeypatch.setattr(operations, "_run_locally", fail_polls)
+    monkeypatch.setenv("POSTSEAL_SIGNING_KEYS_DIR", str(keys))
+    ran = local(*send, "--wait", 600, "--idempotency-key", "first")
+    assert (ran.code, "do not repeat it" in ran.err) == (1, False)
+    assert "Send it again with --idempotency-key first" in ran.err
 
 
 def test_an_interrupted_wait_prints_the_command(

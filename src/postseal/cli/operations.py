@@ -35,7 +35,17 @@ from postseal.cli.output import (
 )
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
-from postseal.errors import PARTLY_DONE, REPEATED_PAGE, TENANT_FENCED, AdminError, PostsealError, Refused, Unavailable
+from postseal.errors import (
+    PARTLY_DONE,
+    REPEATED_PAGE,
+    TENANT_FENCED,
+    AdminError,
+    PostsealError,
+    Reason,
+    Refused,
+    StartupError,
+    Unavailable,
+)
 from postseal.process import explaining_forced_exit, explaining_interruption, run_until_signal
 from postseal.registry.fields import Field, Request, SecretResult
 from postseal.registry.operation import (
@@ -228,6 +238,9 @@ def _call(
             is_waiting = False
         with output_errors(advice):
             _report(session, operation, arguments, inputs, result)
+        if isinstance(wait_error, Refused) and wait_error.reason is Reason.NOT_FOUND:
+            repeat = f"Send it again with --idempotency-key {document_of(request)['idempotencyKey']}"
+            fail(f"The service has lost the request, probably in a failover or a restore. {repeat}")
         if wait_error:
             fail(f"{advice}. Only the wait failed: {wait_error}")
 
@@ -472,10 +485,11 @@ def _wait_until_done(progress: AnyOperation, known: Document, run: Runner, wait_
         try:
             if (state := run(progress, request)).done or monotonic() >= deadline_s:
                 return document_of(state)
-        except (RemoteUnavailable, Unavailable) as error:
-            if monotonic() + error.retry_after_s >= deadline_s:
+        except (RemoteUnavailable, Unavailable, StartupError) as error:  # Each local poll connects again.
+            pause_s = 0 if isinstance(error, StartupError) else error.retry_after_s
+            if monotonic() + pause_s >= deadline_s:
                 raise
-            sleep(error.retry_after_s)
+            sleep(pause_s)
         sleep(POLL_S)
 
 
