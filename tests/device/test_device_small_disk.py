@@ -14,12 +14,12 @@ from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
-from plane import PROJECT, Plane, beat, run_program, running_plane, set_url
+from plane import PROJECT, Plane, beat, rebuild, run_program, running_plane, set_url
 
 from databases import copied
 from disks import in_own_namespace, mounted, with_bad_blocks, with_failing_calls
 from postseal.database.access import Access
-from postseal.device import Device, Event, OutboxFull, SyncReport, enrolment
+from postseal.device import Device, Event, OutboxFull, SyncReport, enrolment, system
 from postseal.device.sending import outbox
 from postseal.device.storage.home import Home
 from postseal.device.storage.repair import list_losses
@@ -736,13 +736,23 @@ def test_readers_on_a_full_disk_do_not_deadlock(plane: Plane, small_home: Path |
             assert list(threads.map(run_program, [small_home] * 3, [READ_OFTEN] * 3)) == [""] * 3
 
 
+@pytest.mark.parametrize("has_small_blocks", [False, True])
+def test_a_low_estimate_of_free_space_does_not_stop_a_repair(home: Path, *, has_small_blocks: bool):
+    """For root, the estimate leaves out more of ext4's reserved blocks than necessary."""
+    with patch.multiple(
+        system, has_small_blocks=Mock(return_value=has_small_blocks), disk_bytes=Mock(return_value=(1 << 29, 0))
+    ):
+        rebuild(home / "device.db")
+    assert Device.inspect(home).identity.device == "sensor"
+
+
 def test_a_commit_without_the_wal_index_hides_no_loss(home: Path):
     """Regression: the commit reused a sequence and replaced the snapshot, which was the only trace of the loss."""
     run_program(home, "send(device := Device(home), 1); os._exit(0)")
     for suffix in ("wal", "shm"):
         (home / f"device.db-{suffix}").unlink()
     with (
-        patch("postseal.device.storage.database.lacks_room_for_index", return_value=True),
+        patch.multiple(system, has_small_blocks=Mock(return_value=True), fill_holes=Mock(return_value=False)),
         Device(home) as device,
         pytest.raises(OutboxFull),
     ):

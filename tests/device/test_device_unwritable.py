@@ -522,9 +522,6 @@ def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Ope
         if not is_killed:
             (disk / "first").rename(disk / "home")
         fill(disk / "others")
-        if is_killed:  # Closing the database frees the space of its WAL.
-            assert Device.inspect(disk / "home").streams[0].pending == 1
-            fill(disk / "others")
         status = Device.inspect(disk / "home")
         assert (status.streams[0].pending, [each.code for each in status.conditions]) == (1, ["disk_full"])
         device = opened(disk / "home")

@@ -439,13 +439,19 @@ def turn_off_copy_on_write(folder: Path) -> None:
                 fcntl.ioctl(descriptor, FS_IOC_SETFLAGS, struct.pack("I", flags | FS_NOCOW_FL))
 
 
-def has_small_holes(file: Path) -> bool:
-    """Whether a file has holes, on a file system whose blocks are below 4 KiB. A small ext4 has such blocks."""
+def has_small_blocks(folder: Path) -> bool:
+    """Whether a folder's file system has blocks below 4 KiB, as a small ext4 does by default."""
     if sys.platform == "linux":
         with suppress(OSError):
-            status = file.stat()
-            return status.st_blocks * 512 < status.st_size and os.statvfs(file).f_bsize < USUAL_BLOCK_BYTES
+            return os.statvfs(folder).f_bsize < USUAL_BLOCK_BYTES
     return False
+
+
+def allocated_bytes(file: Path) -> int:
+    """Return a file's size without its holes, or 0 if that is unknown."""
+    with suppress(OSError):
+        return file.stat().st_size if sys.platform == "win32" else file.stat().st_blocks * 512
+    return 0
 
 
 def fill_holes(file: Path) -> bool:

@@ -186,10 +186,10 @@ def connect(file: Path, mode: str = "rw") -> sqlite3.Connection:
     return connection
 
 
-def lacks_room_for_index(file: Path) -> bool:
-    """Whether the disk is too full to allocate the WAL index, which SQLite needs to share the database."""
+def may_lack_room_for_index(file: Path) -> bool:
+    """Whether the disk seems too full for the WAL index, which SQLite needs to share the database."""
     with suppress(OSError):
-        if not exists(index := Path(f"{file}-shm")) or system.has_small_holes(index):
+        if system.allocated_bytes(Path(f"{file}-shm")) < WAL_INDEX_BYTES:
             total, free = system.disk_bytes(file.parent)
             return total > 0 and free < INDEX_ROOM_BYTES
     return False
@@ -202,9 +202,11 @@ def open_index(connection: sqlite3.Connection, file: Path) -> None:
     leaves holes. On a full disk, a write to a hole would kill the process with SIGBUS.
     SQLite extends the index for every 16 MiB of WAL, and those parts keep their holes.
     """
-    if not lacks_room_for_index(file):
+    has_small_blocks = system.has_small_blocks(file.parent)
+    # Opening the index already writes to it. The estimate is too low for root, so a probe must confirm it.
+    if not (has_small_blocks and may_lack_room_for_index(file) and system.lacks_space(file.parent, 0)):
         connection.execute("PRAGMA user_version").fetchall()
-        if not system.has_small_holes(index := Path(f"{file}-shm")) or system.fill_holes(index):
+        if not has_small_blocks or system.fill_holes(Path(f"{file}-shm")):
             return
     error = sqlite3.OperationalError("the WAL index does not fit")
     error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE

@@ -55,8 +55,8 @@ from postseal.device.storage.database import (
     is_damage,
     is_full,
     is_intact,
-    lacks_room_for_index,
     may_be_read_fault,
+    may_lack_room_for_index,
     open_index,
     result_code,
     translate_errors,
@@ -241,7 +241,7 @@ class Store:
         # If it cannot create its WAL, SQLite reads only an immutable file. The write lock keeps the file unchanged.
         is_immutable = self._connection is None and system.refuses_new_files(self._folder)
         # Without a WAL index, each connection needs SQLite's exclusive lock. Two that wait for it would deadlock.
-        is_exclusive = self._connection is None and lacks_room_for_index(self.file) and self._is_writable()
+        is_exclusive = self._connection is None and may_lack_room_for_index(self.file) and self._is_writable()
         with (
             self._repair_on_damage(),
             self._write_lock(ignores_shutdown=False) if is_immutable or is_exclusive else nullcontext(),
