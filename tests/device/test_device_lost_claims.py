@@ -23,7 +23,7 @@ from postseal.device import Command, Device, Unreachable, background, system
 from postseal.device.network import http, responses
 from postseal.device.network.connection import Connection, network_error
 from postseal.device.receiving import claims, dispatch, receive, settlements, trust
-from postseal.device.storage.locks import IdentityChanged
+from postseal.device.storage.locks import HomeReplaced, IdentityChanged
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
 from postseal.registry.fields import Request
@@ -469,7 +469,7 @@ def test_only_a_short_claim_that_times_out_is_reported_before_its_recovery(
 def test_a_change_of_identity_ends_a_settlement_quietly(plane: Plane, device: Device):
     """Regression: the project's thread ended with a traceback, which pytest reports as an error."""
     plane.deliver("sensor")
-    with suppress(IdentityChanged):
+    with suppress(IdentityChanged, HomeReplaced):  # The error depends on which thread notices the change first.
         device._workers.receiver.receive(
             lambda _: device._store.write("UPDATE device SET device = 'other'"),
             wait_s=0,
