@@ -254,7 +254,7 @@ def _open_snapshot(copy: Path) -> int:
     """Replace a snapshot that may not be written. It would otherwise stay outdated, unnoticed."""
     with suppress(PermissionError):
         return open_private(copy)
-    copy.unlink()
+    copy.unlink(missing_ok=True)  # The folder may be the cause. The next attempt then reports that.
     sync_folder(copy.parent)
     return open_private(copy)
 
