@@ -373,7 +373,7 @@ def test_a_damaged_key_is_reported_while_a_gap_needs_a_filler(plane: Plane, home
     assert (shown(plane).status, shown(plane).blocked_reason) == ("blocked", "key_unusable")
 
 
-def test_a_rename_without_the_key_names_the_way_on(plane: Plane, home: Path, opened: Opened):
+def test_a_rename_without_the_key_suggests_skip_sync(plane: Plane, home: Path, opened: Opened):
     """Regression: the advice was to ask for a code, which a retired device cannot get."""
     with Device(home) as device:
         device.send("acme.unknown", {})

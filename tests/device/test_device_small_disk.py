@@ -728,7 +728,7 @@ for _ in range(300):
 
 
 def test_readers_on_a_full_disk_do_not_deadlock(plane: Plane, small_home: Path | None):
-    """Regression: each had a shared lock and waited 30 s for the exclusive one."""
+    """Regression: each reader had a shared lock, and waited 30 s for the exclusive lock."""
     if small_home:
         enrol(plane, small_home)
         leave_free(small_home, 0)

@@ -1,4 +1,4 @@
-"""The processes of the embedded PostgreSQL: finds its programs, runs initdb, and starts, pings and stops the server.
+"""Finds the programs of the embedded PostgreSQL, runs initdb, and starts, pings and stops the server.
 
 The *postmaster* is the server's main process. `embedded.py` decides when to start and stop it.
 """
@@ -31,7 +31,7 @@ from postseal.process import OUT_OF_RESOURCES
 
 MIB = 1024 * 1024
 MAX_CONNECTIONS = 500
-# Without these, glibc maps new pages for the buffers of each group of large payloads.
+# Without these variables, glibc maps new pages for the buffers of each group of large payloads.
 MALLOC = {"MALLOC_MMAP_THRESHOLD_": str(4 * MIB), "MALLOC_TRIM_THRESHOLD_": str(16 * MIB)}
 MAX_LOG_BYTES = 16 * MIB
 MIN_BUFFERS_MB = 16
@@ -57,7 +57,7 @@ BUILTIN_LOCALE_MAJOR = 17
 STUCK_STEPS_SECONDS = ((signal.SIGQUIT, 10), (signal.SIGKILL, 10))
 STOP_STEPS_SECONDS = ((signal.SIGINT, 30), *STUCK_STEPS_SECONDS)
 
-# Passed on the command line, so that postgresql.conf and ALTER SYSTEM cannot weaken durability.
+# These settings go on the command line, so that postgresql.conf and ALTER SYSTEM cannot weaken durability.
 SETTINGS = {
     "fsync": "on",
     "full_page_writes": "on",
@@ -67,7 +67,7 @@ SETTINGS = {
     "password_encryption": "scram-sha-256",
     "max_connections": str(MAX_CONNECTIONS),
     "max_wal_size": "2GB",
-    # Keeps the statistics out of /dev/shm. At logout, systemd deletes the user's files there, and new sessions fail.
+    # This keeps the statistics out of /dev/shm. At logout, systemd deletes files there, and new sessions then fail.
     "min_dynamic_shared_memory": "16MB",
     "timezone": "UTC",
     "log_timezone": "UTC",
@@ -135,13 +135,13 @@ def account_for(data: Path) -> Account:
     if exists(data):
         owner = data.stat()
         if owner.st_uid == 0:
-            raise StartupError(f"{data} belongs to root, and PostgreSQL does not run as root. Change its owner.")
+            raise StartupError(f"{data} belongs to root, and PostgreSQL does not run as root. Change the owner.")
         return Account(owner.st_uid, owner.st_gid)
     for name in ("postgres", "nobody"):
         with suppress(KeyError):
             entry = pwd.getpwnam(name)
             return Account(entry.pw_uid, entry.pw_gid)
-    raise StartupError("PostgreSQL does not run as root and there is no user `postgres` or `nobody`. Create one.")
+    raise StartupError("PostgreSQL does not run as root, and no other user was found. Create the user `postgres`.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ def find_binaries(major: int | None) -> Binaries:
         raise StartupError(
             f"PostgreSQL is not installed. Install the server extra, set {FOLDER_VARIABLE}, or use --database-url."
         )
-    raise StartupError(f"The data directory needs PostgreSQL {major}. Install it, or set {FOLDER_VARIABLE}.")
+    raise StartupError(f"The data directory needs PostgreSQL {major}. Install that version, or set {FOLDER_VARIABLE}.")
 
 
 def _inspect_binaries(folder: Path) -> Binaries:
@@ -234,7 +234,7 @@ def start_postmaster(home: Home, binaries: Binaries, server_lock: int) -> int:
         closed = next((path for path in reversed(home.root.parents) if not account.can_execute(path)), home.root)
         raise StartupError(
             f"PostgreSQL runs as user id {account.uid}, which may not enter {closed}. "
-            "Allow it with chmod o+x or choose another --data-dir."
+            "Run chmod o+x on that directory, or choose another --data-dir."
         )
     if not account.can_execute(binaries.bin / "postgres"):
         binaries = _copy_binaries(binaries, home)
@@ -286,7 +286,7 @@ def _initdb(home: Home, binaries: Binaries, account: Account, server_lock: int) 
 
 
 def _server_command(home: Home, binaries: Binaries, account: Account) -> list[str | Path]:
-    # Each envelope touches random pages of the deduplication indexes, so these should fit into shared buffers.
+    # Each envelope touches random pages of the deduplication indexes, which should fit into shared buffers.
     memory_mb = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // MIB
     buffers_mb = os.environ.get(BUFFERS_VARIABLE) or str(min(max(memory_mb // 4, 128), 1024))
     if not buffers_mb.isdecimal() or int(buffers_mb) < MIN_BUFFERS_MB:
@@ -310,7 +310,7 @@ def _server_command(home: Home, binaries: Binaries, account: Account) -> list[st
 def stop_postmaster(home: Home, pid: int | None = None) -> bool:
     """Stop the server and return whether all its processes have exited. `pid` defaults to the recorded postmaster."""
     is_answering = ping(home) == pq.Ping.OK
-    if is_answering and not (pid or living_pid(home)):  # No process is known that could get the signal.
+    if is_answering and not (pid or living_pid(home)):  # The server's process id is unknown.
         return False
     # A server that is stuck in recovery ignores a fast shutdown.
     steps = STOP_STEPS_SECONDS if is_answering else STUCK_STEPS_SECONDS

@@ -396,7 +396,7 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
             advice = f"Run the command again. {advice}"
             raise Unreachable(f"{problem}: {error.problem}", error.retry_after_s, advice, code=error.code) from None
         except KeyUnusable as error:  # The error's own advice may be a code, which a retired device cannot get.
-            advice = f"{error.advice} If the key is lost for good: {advice}"
+            advice = f"{error.advice} A retired device cannot get a code for its old name. {advice}"
             raise KeyUnusable(f"{problem}: {error.problem}", advice) from None
         except NotEnrolled as error:
             raise NotEnrolled(

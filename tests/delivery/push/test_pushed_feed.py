@@ -327,7 +327,7 @@ async def test_a_receiver_that_only_throttles_is_failing_after_eight_attempts(pr
 
 @pytest.mark.parametrize(("pause_s", "alerts"), [(60, 0), (3600, 1)])
 async def test_a_long_pause_after_a_success_raises_the_alert(project: Project, pause_s: int, alerts: int):
-    """Only an attempt marked the webhook as failing, and none happens during the pause."""
+    """Only an attempt marked the webhook as failing, and no attempt happens during the pause."""
     async with receiving(NO_CONTENT, response(429, f"Retry-After: {pause_s}")) as receiver:
         await project.create(receiver, max_items=1)
         await project.drain()

@@ -171,8 +171,8 @@ class NatsSender:
                 "Check that the stream exists and has a leader, and that the broker and the account have room."
             )
             return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
-        # A cluster on nats-server 2.10 remembers the id of a message that it has refused. It then acknowledges a retry
-        # as a duplicate, but without a sequence.
+        # A cluster on nats-server 2.10 remembers the id of a message that it has refused. The cluster acknowledges
+        # a retry as a duplicate, but without a sequence.
         if not ack.seq:
             advice = (
                 f"The stream {stream} knows the message's id, but has not stored the message. Make room in the stream. "

@@ -27,7 +27,7 @@ BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
 WAL_INDEX_BYTES: Final = 32 << 10
-INDEX_ROOM_BYTES: Final = WAL_INDEX_BYTES + (8 << 10)  # The file system may need blocks of its own.
+WAL_INDEX_ROOM_BYTES: Final = WAL_INDEX_BYTES + (8 << 10)  # The file system may need blocks of its own.
 COLUMN_BYTES: Final = 144  # An event's row without its payload, project and idempotency key.
 INDEX_BYTES: Final = 40  # An event's three index entries without its project and idempotency key.
 INDEX_FILL: Final = 0.85  # The used part of an index page.
@@ -150,7 +150,7 @@ def create(file: Path) -> None:
         with translate_errors(file), closing(connect(temporary)) as connection:
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # This works only before the first write.
             connection.execute("PRAGMA journal_mode = WAL")
-            open_index(connection, temporary)
+            open_wal_index(connection, temporary)
             connection.executescript(f"BEGIN; {SCHEMA} COMMIT")
             connection.execute(f"PRAGMA user_version = {VERSION}")
             connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
@@ -186,16 +186,16 @@ def connect(file: Path, mode: str = "rw") -> sqlite3.Connection:
     return connection
 
 
-def may_lack_room_for_index(file: Path) -> bool:
+def may_lack_room_for_wal_index(file: Path) -> bool:
     """Whether the disk seems too full for the WAL index, which SQLite needs to share the database."""
     with suppress(OSError):
         if system.allocated_bytes(Path(f"{file}-shm")) < WAL_INDEX_BYTES:
             total, free = system.disk_bytes(file.parent)
-            return total > 0 and free < INDEX_ROOM_BYTES
+            return total > 0 and free < WAL_INDEX_ROOM_BYTES
     return False
 
 
-def open_index(connection: sqlite3.Connection, file: Path) -> None:
+def open_wal_index(connection: sqlite3.Connection, file: Path) -> None:
     """Open the WAL index, and allocate all of it. If it does not fit, raise SQLite's error for that case.
 
     SQLite maps the index into memory, and allocates it by writing one byte in every 4 KiB. With smaller blocks, that
@@ -203,8 +203,8 @@ def open_index(connection: sqlite3.Connection, file: Path) -> None:
     SQLite extends the index for every 16 MiB of WAL, and those parts keep their holes.
     """
     has_small_blocks = system.has_small_blocks(file.parent)
-    # Opening the index already writes to it. The estimate is too low for root, so a probe must confirm it.
-    if not (has_small_blocks and may_lack_room_for_index(file) and system.lacks_space(file.parent, 0)):
+    # SQLite writes to the index while opening it. For root, the free space is underestimated, so a probe decides.
+    if not (has_small_blocks and may_lack_room_for_wal_index(file) and system.lacks_space(file.parent, 0)):
         connection.execute("PRAGMA user_version").fetchall()
         if not has_small_blocks or system.fill_holes(Path(f"{file}-shm")):
             return
@@ -404,7 +404,7 @@ def check_files(file: Path, check: Callable[[sqlite3.Connection], bool]) -> bool
         # A full disk has no room for a WAL index, and an immutable file needs none.
         with closing(connect(file, mode="ro" if has_wal else "ro&immutable=1")) as database:
             if has_wal:
-                open_index(database, file)
+                open_wal_index(database, file)
             # With a snapshot, `contradicts` notices the commits that a damaged WAL header hides.
             is_damaged = repair.hides_commits if snapshot is None else repair.has_gap
             if check(database) and not (has_wal and is_damaged(wal)):

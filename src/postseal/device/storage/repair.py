@@ -251,10 +251,10 @@ def select_all(database: sqlite3.Connection, table: str) -> list[Row]:
 
 
 def _open_snapshot(copy: Path) -> int:
-    """Replace a snapshot that may not be written. It would otherwise stay outdated, unnoticed."""
+    """Open the snapshot for writing. Replace a file without write permission, which would otherwise stay outdated."""
     with suppress(PermissionError):
         return open_private(copy)
-    copy.unlink(missing_ok=True)  # The folder may be the cause. The next attempt then reports that.
+    copy.unlink(missing_ok=True)  # If the folder is not writable, the next `open_private` reports that.
     sync_folder(copy.parent)
     return open_private(copy)
 
@@ -633,7 +633,7 @@ def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> None:
 def _drop_older_identity(database: sqlite3.Connection, snapshot: Snapshot) -> Snapshot:
     """If the copied rows and the snapshot describe two devices, drop the older one. Return the snapshot to use.
 
-    If the snapshot has missed a key rotation, it gets the keys of the copied row.
+    A snapshot that has missed a key rotation takes the keys from the copied row.
     """
     for stored, saved in zip(select_all(database, "device"), snapshot.get("device", []), strict=False):
         is_rotated = saved["keyid"] in (stored["keyid_before"] or "") and KEYID.fullmatch(stored["keyid"])

@@ -56,8 +56,8 @@ from postseal.device.storage.database import (
     is_full,
     is_intact,
     may_be_read_fault,
-    may_lack_room_for_index,
-    open_index,
+    may_lack_room_for_wal_index,
+    open_wal_index,
     result_code,
     translate_errors,
 )
@@ -218,7 +218,7 @@ class Store:
                 self._secure_wal(current)
             connection = self._move_to_new_file(current) if file_size(self._lock_file) == WAL_FAILED else current
             if durable and connection is not self._connection:
-                self._require_current(connection)
+                self._require_no_lost_commits(connection)
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             try:
                 connection.execute("BEGIN IMMEDIATE")
@@ -240,8 +240,8 @@ class Store:
         """Run a read transaction. This also works on a full or read-only disk."""
         # If it cannot create its WAL, SQLite reads only an immutable file. The write lock keeps the file unchanged.
         is_immutable = self._connection is None and system.refuses_new_files(self._folder)
-        # Without a WAL index, each connection needs SQLite's exclusive lock. Two that wait for it would deadlock.
-        is_exclusive = self._connection is None and may_lack_room_for_index(self.file) and self._is_writable()
+        # Without a WAL index, a connection needs SQLite's exclusive lock. Two waiting connections would deadlock.
+        is_exclusive = self._connection is None and may_lack_room_for_wal_index(self.file) and self._is_writable()
         with (
             self._repair_on_damage(),
             self._write_lock(ignores_shutdown=False) if is_immutable or is_exclusive else nullcontext(),
@@ -351,10 +351,10 @@ class Store:
         require_same_device(self._folder, owner)
         self.owner = owner
 
-    def _require_current(self, connection: sqlite3.Connection) -> None:
-        """Check a connection that has no WAL index. Its commit would replace a snapshot that shows a loss.
+    def _require_no_lost_commits(self, connection: sqlite3.Connection) -> None:
+        """Raise OutboxFull if the snapshot shows lost commits, because the next commit would overwrite that evidence.
 
-        The disk is too full for a repair, and uploads must go on. So this raises OutboxFull, and not Damaged.
+        A connection without a WAL index skips the checks of `_connect`. Damaged would start a repair that has no room.
         """
         if (snapshot := repair.read_snapshot(self.file)) is not None and contradicts(connection, snapshot):
             raise disk_full(self.file)
@@ -663,9 +663,9 @@ class Store:
             # A connection that fails to open the WAL index can delete the WAL when it closes, without a checkpoint.
             # A read-only connection never deletes it, so it opens the index first.
             if file_size(self._wal):
-                open_index(stack.enter_context(closing(connect(self.file, mode="ro"))), self.file)
+                open_wal_index(stack.enter_context(closing(connect(self.file, mode="ro"))), self.file)
             self._connection = connect(self.file)
-            open_index(self._connection, self.file)
+            open_wal_index(self._connection, self.file)
             [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
         [version] = self._connection.execute("PRAGMA user_version").fetchone()
         has_our_header = (application_id, version) == (APPLICATION_ID, VERSION)
