@@ -659,13 +659,13 @@ def test_an_ack_after_the_close_is_saved_or_reported(
     assert (cursors(project), caplog.text.count("the feed is closed")) == (([2], 0) if is_inside else ([0], 1))
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_a_dropped_feed_reports_its_unsaved_cursor(project: Project, caplog: pytest.LogCaptureFixture):
     project.send(project.a, 1, 2)
     feed = feed_of(project, subscription="billing")
     feed.ack(next(feed))
-    del feed
-    gc.collect()
+    with closing(feed._transport):  # A request's timer thread may keep the socket open beyond this test.
+        del feed
+        gc.collect()
     assert "a feed was not closed" in caplog.text
 
 
