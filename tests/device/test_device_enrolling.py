@@ -13,6 +13,7 @@ from hostile import answer, between, forward, listening, problem, recording
 from plane import Opened, Plane, beat, require_once, send, set_url
 
 from fleet import as_owner
+from ports import free_port
 from postseal.device import Command, Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment, identity
 from postseal.device.enrolment import enrol
 from postseal.device.identity import read_identity
@@ -238,6 +239,29 @@ def test_a_refusal_leaves_no_unfinished_enrolment_and_forgets_no_key(plane: Plan
         enrol_with(plane, home, "pse_" + "0" * 43)
     assert codes(device) == []
     enrol_with(plane, home, code, "second")
+
+
+@pytest.mark.parametrize("was_unfinished", [False, True])
+@pytest.mark.parametrize("fault", ["closed port", "no TLS"])
+def test_an_enrolment_that_cannot_connect_changes_no_condition(
+    plane: Plane, home: Path, device: Device, fault: str, was_unfinished: bool
+):
+    """Regression: after a mistyped URL, a working device warned that it may lose its access."""
+    code = plane.invite("sensor", adds_key=True)
+    if was_unfinished:
+        enrol_and_lose(plane, home, code)
+    url = f"http://127.0.0.1:{free_port()}" if fault == "closed port" else plane.url.replace("http", "https")
+    with pytest.raises(Unreachable, match="cannot be reached"):
+        enrol(Home(home), url=url, tenant=plane.tenant, device="sensor", code=code)
+    assert codes(device) == ["enrolment_unfinished"] * was_unfinished
+
+
+def test_an_enrolment_that_fails_after_connecting_is_unfinished(plane: Plane, home: Path, device: Device):
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(enrolment, "_read_next_sequences", Mock(side_effect=Unreachable("down")))
+        with pytest.raises(Unreachable):
+            enrol_with(plane, home, plane.invite("sensor", adds_key=True))
+    assert codes(device) == ["enrolment_unfinished"]
 
 
 def test_a_fleet_code_clears_its_failed_attempt(plane: Plane, home: Path, device: Device):

@@ -178,8 +178,8 @@ def _enrol(
                     _require_empty_outbox(database)
         with home.lock("renewing"):
             key, is_own_name = _key_for_code(home, keys, attempt), previous is not None and not is_renamed
-            with _marking_unfinished(home):
-                identity, next_sequences = _redeem(store, url, key, tenant, device, code, is_own_name=is_own_name)
+            with closing(HttpClient(Session(url))) as http, _marking_unfinished(home, http):
+                identity, next_sequences = _redeem(store, http, key, tenant, device, code, is_own_name=is_own_name)
         is_same_tenant = previous is None or restored or previous.is_same_tenant(identity)
         is_replacement = is_renamed or not is_same_tenant
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
@@ -217,14 +217,15 @@ def _enrol(
 
 
 @contextmanager
-def _marking_unfinished(home: Home) -> Generator[None]:
-    """Mark the enrolment as unfinished, unless the service refuses the block's code."""
+def _marking_unfinished(home: Home, http: HttpClient) -> Generator[None]:
+    """Mark the enrolment as unfinished, unless the block cannot connect or the service refuses its code."""
     was_unfinished = exists(home.enrolling)
     replace_private(home.enrolling, b"")
     try:
         yield
-    except CodeRefused:
-        if not was_unfinished:  # `_dismiss_failed_attempts` cannot do this without a working credential.
+    except (CodeRefused, Unreachable) as error:
+        may_be_registered = isinstance(error, Unreachable) and http.connection.has_opened
+        if not (was_unfinished or may_be_registered):  # `_dismiss_failed_attempts` would need a working credential.
             home.enrolling.unlink(missing_ok=True)
         raise
 
@@ -477,7 +478,7 @@ def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
 
 
 def _redeem(
-    store: Store, url: str, key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool
+    store: Store, http: HttpClient, key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool
 ) -> tuple[Identity, dict[str, int]]:
     """Return the new identity, and the next sequence for each project."""
 
@@ -485,28 +486,27 @@ def _redeem(
         with naming_request(f"GET {path}"):
             return _repeat_read(partial(http.get, path))
 
-    session = Session(url)
-    with closing(HttpClient(session)) as http:
-        document = {"code": code, "device": device, **key.registration(tenant, device, code)}
-        response = _post_enrolment(http, document)
-        if response.reason in (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID):
-            raise _explain_refusal(key, tenant, device, code, is_own_name=is_own_name)
-        if response.reason == Reason.METHOD_NOT_ALLOWED:
-            raise DeviceError(f"the service is not at {url}", "Use the API's URL, not the console's.")
-        enrolment = response.read(
-            _Enrolment, lambda new: (new.tenant, new.device, new.keyid) == (tenant, device, key.keyid)
-        )
-        session.credential = enrolment.credential
-        try:
-            next_sequences = _read_next_sequences(store, http, enrolment)
-            signing_keys = _repeat_read(partial(fetch_keyset, get, tenant, {}, 0, is_optional=True))
-        except NotEnrolled as error:
-            advice = "Look for a proxy that removes or changes the Authorization header. Then repeat this command."
-            raise NotEnrolled(
-                "the service refuses the credential that it has just issued", advice, code=error.code
-            ) from None
-        except KeysetRefused as refused:
-            raise HomeUnusable(f"the tenant's key set is not valid: {refused}", "Ask the service's operator.") from None
+    session, url = http.session, http.session.url
+    document = {"code": code, "device": device, **key.registration(tenant, device, code)}
+    response = _post_enrolment(http, document)
+    if response.reason in (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID):
+        raise _explain_refusal(key, tenant, device, code, is_own_name=is_own_name)
+    if response.reason == Reason.METHOD_NOT_ALLOWED:
+        raise DeviceError(f"the service is not at {url}", "Use the API's URL, not the console's.")
+    enrolment = response.read(
+        _Enrolment, lambda new: (new.tenant, new.device, new.keyid) == (tenant, device, key.keyid)
+    )
+    session.credential = enrolment.credential
+    try:
+        next_sequences = _read_next_sequences(store, http, enrolment)
+        signing_keys = _repeat_read(partial(fetch_keyset, get, tenant, {}, 0, is_optional=True))
+    except NotEnrolled as error:
+        advice = "Look for a proxy that removes or changes the Authorization header. Then repeat this command."
+        raise NotEnrolled(
+            "the service refuses the credential that it has just issued", advice, code=error.code
+        ) from None
+    except KeysetRefused as refused:
+        raise HomeUnusable(f"the tenant's key set is not valid: {refused}", "Ask the service's operator.") from None
     identity = Identity(
         url=url,
         tenant=tenant,

@@ -178,6 +178,11 @@ class Connection:
         """Whether the name has more than one address."""
         return len(self.addresses) > 1
 
+    @property
+    def has_opened(self) -> bool:
+        """Whether a connection has ever opened. Otherwise no request can have reached the service."""
+        return bool(self._url)
+
     def prefer(self, address: str | None) -> None:
         """Make the next connection try this address first, if the host has it."""
         if address in self.addresses:
