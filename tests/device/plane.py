@@ -30,7 +30,7 @@ from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.retirement import retire_device
 from postseal.device import Device
 from postseal.device.enrolment import enrol
-from postseal.device.identity import KeyStore
+from postseal.device.keys import KeyStore
 from postseal.device.storage import repair
 from postseal.device.storage.database import create
 from postseal.device.storage.home import Home

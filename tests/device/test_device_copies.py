@@ -16,7 +16,8 @@ from postseal.cli import own_device
 from postseal.database.access import Access
 from postseal.device import Command, Device, DeviceError
 from postseal.device.enrolment import enrol
-from postseal.device.identity import KeyStore, read_identity
+from postseal.device.identity import read_identity
+from postseal.device.keys import KeyStore
 from postseal.device.network import http
 from postseal.device.receiving import receive
 from postseal.device.sending import outbox, sender, sync

@@ -13,6 +13,8 @@ import pytest
 from plane import Opened, Plane
 
 from postseal.device import Device, HomeUnusable, OutboxFull, Unreachable, enrolment, identity, system
+from postseal.device import keys as keys_module
+from postseal.device.keys import KeyStore
 from postseal.device.receiving import receive, results
 from postseal.device.storage.files import end_wait, measure_wait_s, read_file
 from postseal.device.storage.home import Home
@@ -215,7 +217,7 @@ def fail_for(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, is_hit: 
 def test_unreadable_attempts_are_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """After a lost response, the service accepts the code only with the same key."""
     (home := Home(tmp_path / "new")).create()
-    keys = identity.KeyStore(home)
+    keys = KeyStore(home)
     key, inode = enrolment._key_for_code(home, keys, "code"), home.attempts.stat().st_ino
     with monkeypatch.context() as patched:
         fail_for(patched, os, "read", lambda descriptor, _: os.fstat(descriptor).st_ino == inode)
@@ -233,7 +235,7 @@ def test_an_unreadable_key_of_an_interrupted_rotation_is_kept(
         device.rotate_key()
     keyid = identity.read_identity(device._store).rotating
     with monkeypatch.context() as patched:
-        fail_for(patched, identity, "read_private", lambda file, _: file.stem == keyid)
+        fail_for(patched, keys_module, "read_private", lambda file, _: file.stem == keyid)
         with pytest.raises(HomeUnusable, match="cannot be read"):
             opened(home).rotate_key()
     (file := home / "keys" / f"{keyid}.pem").chmod(0o644)

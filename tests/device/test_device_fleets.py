@@ -21,7 +21,8 @@ from postseal.delivery.destinations import DestinationName, delete_destination
 from postseal.delivery.retirement import retire_device
 from postseal.device import Device, identity
 from postseal.device.enrolment import enrol
-from postseal.device.identity import SigningKey, read_identity
+from postseal.device.identity import read_identity
+from postseal.device.keys import SigningKey
 from postseal.device.network.http import HttpClient, Session
 from postseal.device.network.responses import Response
 from postseal.device.storage.home import Home

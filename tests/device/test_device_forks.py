@@ -245,7 +245,7 @@ print(chosen)"""
 
 
 @pytest.mark.parametrize(
-    "call", ["pathlib.Path.stat", "postseal.device.system.try_lock", "postseal.device.identity.read_private"]
+    "call", ["pathlib.Path.stat", "postseal.device.system.try_lock", "postseal.device.keys.read_private"]
 )
 def test_a_timeout_from_a_signal_handler_is_no_fault_of_the_home(
     device: Device, monkeypatch: pytest.MonkeyPatch, call: str

@@ -18,7 +18,8 @@ from plane import BOOT_ID, Opened, Plane, require_once, run_program, send
 
 from postseal.cli import own_device
 from postseal.device import Device, Event, HomeUnusable, background, enrolment
-from postseal.device.identity import KEYRING_SERVICE, KeyStore, read_identity
+from postseal.device.identity import read_identity
+from postseal.device.keys import KEYRING_SERVICE, KeyStore
 from postseal.device.receiving.results import Result
 from postseal.device.sending.batches import Verdict
 from postseal.device.storage.home import Home
@@ -222,7 +223,7 @@ def test_a_send_that_waits_for_the_keyring_says_so_and_holds_no_lock(
         until(lambda: "waiting for the system's keyring" in caplog.text)
         return get_password(service, keyid)
 
-    monkeypatch.setattr("postseal.device.identity.KEYRING_NOTICE_S", 0.0)
+    monkeypatch.setattr("postseal.device.keys.KEYRING_NOTICE_S", 0.0)
     monkeypatch.setattr(ring, "get_password", wait_for_notice)
     with Device(kept_home) as device:
         send(device, 1, idempotency_key=key)
@@ -233,7 +234,7 @@ def test_the_signature_check_of_a_repair_outwaits_an_unlock_dialog(kept_home: Pa
     """Without the check, a repair could keep a damaged copy of an event instead of the intact one."""
     with Device(kept_home) as device:
         keyid = read_identity(device._store).keyid
-    monkeypatch.setattr("postseal.device.identity.call_within", Mock(side_effect=HomeUnusable("silent")))
+    monkeypatch.setattr("postseal.device.keys.call_within", Mock(side_effect=HomeUnusable("silent")))
     assert KeyStore(Home(kept_home)).is_signature_wrong(b"{}", keyid, bytes(64))
 
 
@@ -248,7 +249,7 @@ def test_the_status_names_a_silent_keyring(kept_home: Path, monkeypatch: pytest.
         unlocked.wait()
 
     with monkeypatch.context() as patched:
-        patched.setattr("postseal.device.identity.KEYRING_CHECK_S", 0.0)
+        patched.setattr("postseal.device.keys.KEYRING_CHECK_S", 0.0)
         patched.setattr(keyring, "get_password", wait)
         try:
             status = Device.inspect(kept_home)
@@ -256,7 +257,7 @@ def test_the_status_names_a_silent_keyring(kept_home: Path, monkeypatch: pytest.
             assert (fault.code, status.streams[0].pending) == ("keyring_silent", 1)
             assert "does not respond. Answer its unlock dialog" in str(fault)
             until(lambda: waiting)
-            patched.setattr("postseal.device.identity.call_within", None)  # No further thread may start.
+            patched.setattr("postseal.device.keys.call_within", None)  # No further thread may start.
             assert fault in Device.inspect(kept_home).conditions
         finally:
             unlocked.set()
@@ -466,7 +467,7 @@ def test_a_run_that_is_stopped_elsewhere_does_not_blame_the_keyring(
     kept_home: Path, opened: Opened, frozen: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: the thread that a status had left at the keyring counted for the whole process."""
-    monkeypatch.setattr("postseal.device.identity.KEYRING_CHECK_S", 0.0)
+    monkeypatch.setattr("postseal.device.keys.KEYRING_CHECK_S", 0.0)
     (device := opened(kept_home)).status()
     until(lambda: frozen.waiting)
     monkeypatch.setattr("postseal.device.network.http.HttpClient.get", Mock(side_effect=KeyboardInterrupt))
@@ -527,6 +528,6 @@ def test_a_keyring_that_starts_late_replaces_the_fallback(
 
 def test_an_installed_library_that_cannot_load_is_not_called_missing(kept_home: Path, monkeypatch: pytest.MonkeyPatch):
     missing = ModuleNotFoundError("No module named 'configparser'", name="configparser")
-    monkeypatch.setattr("postseal.device.identity.import_module", Mock(side_effect=missing))
+    monkeypatch.setattr("postseal.device.keys.import_module", Mock(side_effect=missing))
     with pytest.raises(HomeUnusable, match=r"configparser.*owner can read"):
         Device(kept_home)

@@ -12,7 +12,8 @@ import pytest
 from plane import Opened, Plane, require_once, send
 
 from postseal.device import Device, NotEnrolled, OutboxFull, Unreachable, identity
-from postseal.device.identity import KeyStore, read_identity
+from postseal.device.identity import read_identity
+from postseal.device.keys import KeyStore
 from postseal.device.network.http import HttpClient
 from postseal.device.network.responses import Response
 from postseal.device.storage.repair import select_all

@@ -17,7 +17,7 @@ from served import Site, running_site
 import fleet
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.device.identity import SigningKey
+from postseal.device.keys import SigningKey
 from postseal.limits import RateLimiter
 from postseal.registry import enrolment
 from postseal.registry.devices import new_code

@@ -45,7 +45,7 @@ from fleet import Device, enrol, issue
 from outgoing import decision, new_destination, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.device.identity import SigningKey
+from postseal.device.keys import SigningKey
 from postseal.errors import Reason
 from postseal.http.app import App
 from postseal.http.request import Request

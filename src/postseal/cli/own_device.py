@@ -30,7 +30,8 @@ from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.client import load_lazy_modules
 from postseal.device.enrolment import CodeRefused, enrol
-from postseal.device.identity import Identity, KeyStore, read_identity
+from postseal.device.identity import Identity, read_identity
+from postseal.device.keys import KeyStore
 from postseal.device.logs import name_projects
 from postseal.device.network.http import HttpClient, Session, is_allowed_url
 from postseal.device.receiving.claims import MAX_WAIT_S

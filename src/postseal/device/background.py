@@ -9,7 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from postseal.device.identity import is_waiting_for_keyring, read_identity
+from postseal.device.identity import read_identity
+from postseal.device.keys import is_waiting_for_keyring
 from postseal.device.logs import log
 from postseal.device.network.http import Backoff, HttpClient
 from postseal.device.receiving.claims import MAX_WAIT_S

@@ -15,14 +15,8 @@ from typing import Any, Final, Self, TypeVar, cast
 from weakref import finalize
 
 from postseal.device import background, system
-from postseal.device.identity import (
-    KEYRING_ADVICE,
-    NO_DEVICE,
-    REFUSALS,
-    KeyStore,
-    is_waiting_for_keyring,
-    read_identity,
-)
+from postseal.device.identity import NO_DEVICE, REFUSALS, read_identity
+from postseal.device.keys import KEYRING_ADVICE, KeyStore, is_waiting_for_keyring
 from postseal.device.logs import log
 from postseal.device.network.http import Backoff
 from postseal.device.network.responses import LONGEST_PAUSE_S

@@ -19,15 +19,13 @@ from postseal.device.identity import (
     EARLIER_KEYS,
     KEY_PROBLEMS,
     Identity,
-    KeyStore,
-    KeyUnreadable,
     Renewer,
-    SigningKey,
     StoredSession,
     read_attempts,
     read_identity,
     renewal_time_ms,
 )
+from postseal.device.keys import KeyStore, KeyUnreadable, SigningKey
 from postseal.device.logs import log, name_projects
 from postseal.device.network.connection import TunnelUnavailable
 from postseal.device.network.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url

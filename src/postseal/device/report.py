@@ -16,7 +16,8 @@ from typing import Final
 import msgspec
 
 from postseal.device import system
-from postseal.device.identity import REFUSALS, Identity, KeyStore, Renewer, read_identity
+from postseal.device.identity import REFUSALS, Identity, Renewer, read_identity
+from postseal.device.keys import KeyStore
 from postseal.device.network.http import HttpClient, upkeep_pause_s
 from postseal.device.receiving.watcher import expire_markers
 from postseal.device.sending.outbox import Outbox, Stream

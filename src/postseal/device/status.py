@@ -12,7 +12,8 @@ from typing import Final
 import msgspec
 
 from postseal.device import system
-from postseal.device.identity import REFUSALS, Identity, KeyStore, read_identity
+from postseal.device.identity import REFUSALS, Identity, read_identity
+from postseal.device.keys import KeyStore
 from postseal.device.logs import name_projects
 from postseal.device.network.http import NEW_CODE
 from postseal.device.receiving.claims import DELAY_SHOWN_S

@@ -8,7 +8,8 @@ from functools import partial
 from typing import Final
 
 from postseal import tracing
-from postseal.device.identity import KeyStore, Renewer, StoredSession, read_identity
+from postseal.device.identity import Renewer, StoredSession, read_identity
+from postseal.device.keys import KeyStore
 from postseal.device.logs import log
 from postseal.device.network.http import SLOW_UPKEEP_S, HttpClient
 from postseal.device.receiving.receive import Receiver

@@ -24,8 +24,9 @@ from functools import partial
 from queue import Empty
 from typing import Final, cast
 
-from postseal.device.identity import KEYRING_ADVICE, Renewer, is_waiting_for_keyring, read_identity
+from postseal.device.identity import Renewer, read_identity
 from postseal.device.interrupts import holding
+from postseal.device.keys import KEYRING_ADVICE, is_waiting_for_keyring
 from postseal.device.logs import name_projects
 from postseal.device.network.connection import TimedOut
 from postseal.device.network.failover import MAX_ADDRESSES

@@ -23,7 +23,7 @@ from uuid import UUID
 import msgspec
 
 from postseal.correlation import new_correlation_id
-from postseal.device.identity import KeyStore, SigningKey
+from postseal.device.keys import KeyStore, SigningKey
 from postseal.device.storage.database import Damaged
 from postseal.errors import (
     PATTERNS,

@@ -17,7 +17,8 @@ from typing import Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 
-from postseal.device.identity import KeyStore, explain_no_identity
+from postseal.device.identity import explain_no_identity
+from postseal.device.keys import KeyStore
 from postseal.device.sending.events import IS_FILLER, Event, EventWriter, KeyNeeded, PendingEvent, Sent, read_member
 from postseal.device.storage.database import Damaged
 from postseal.device.storage.repair import PAGE

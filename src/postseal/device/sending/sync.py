@@ -22,7 +22,8 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
-from postseal.device.identity import KEYRING_ADVICE, KeyStore, Kinds, Renewer, is_waiting_for_keyring, read_identity
+from postseal.device.identity import Kinds, Renewer, read_identity
+from postseal.device.keys import KEYRING_ADVICE, KeyStore, is_waiting_for_keyring
 from postseal.device.logs import name_projects
 from postseal.device.network.http import Backoff, HttpClient, upkeep_pause_s
 from postseal.device.network.responses import naming_request
