@@ -332,6 +332,21 @@ def test_a_session_without_payloads_sees_none(site: ConsoleSite, sample: Tenant)
     assert limited.post(sample.base + "operations/credentials.create_credential", role="consumer").status == 403
 
 
+def test_a_session_without_payloads_cannot_confirm_a_guess(site: ConsoleSite, sample: Tenant):
+    """Regression: the hash on a command's page revealed a PIN in its data."""
+    full, limited = site.sign_in(), site.sign_in(site.link(no_payloads=True))
+    pages = [sample.base + page for page in ("events/pump/1", f"deliveries/{sample.deliveries[0]}")]
+    pattern = r"<dt>(?:Event ID|Event identity|Signature)</dt><dd><code>([^<]+)"
+    shown = [full.get(page).find(pattern) for page in pages]
+    assert [len(each) for each in shown] == [3, 2]
+    for page, values in zip(pages, shown, strict=True):
+        assert limited.get(page).find("|".join(values)) == []
+        identity = values[1]
+        assert identity not in limited.get(sample.base + "audit?outcome=any").text
+        assert full.get(f"{sample.base}audit?outcome=any&search={identity}").find("<details>")
+        assert not limited.get(f"{sample.base}audit?outcome=any&search={identity[:20]}").find("<details>")
+
+
 @pytest.mark.parametrize(
     "result", [{"status": "succeeded", "value": {"a": PRIVATE}}, {"status": "rejected", "code": "no", "text": PRIVATE}]
 )

@@ -171,7 +171,7 @@ async def event_page(visit: Visit, name: EventName) -> Page:
     signature, is_verified = None, False
     if event.envelope is not None:
         envelope = unwrap(bytes(event.envelope))
-        signature = to_base64url(envelope.signature)
+        signature = visit.redact(to_base64url(envelope.signature), "signature")
         is_verified = ed25519.verify(key.public_key, envelope.signed_bytes, envelope.signature)
     return Page("event.html", event=visit.redact(event), key=key, signature=signature, is_verified=is_verified)
 

@@ -22,7 +22,8 @@ NONE: Final = "-"
 """Stands for no tenant or no project in a path."""
 PAGE_ROWS = 50
 LIMIT_TIME: LiteralString = "SELECT set_config('statement_timeout', '2s', true)"
-PAYLOAD_FIELDS: Final = {"data", "envelope", "value", "text"}
+# Hashes and signatures count too, because they confirm a guess of a short payload. An event id can be such a hash.
+PAYLOAD_FIELDS: Final = {"data", "envelope", "value", "text", "event_id", "event_identity", "signature"}
 HIDDEN: Final = "(hidden)"
 
 T = TypeVar("T")

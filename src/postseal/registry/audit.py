@@ -56,7 +56,7 @@ class EventQuery(Request):
     search: Annotated[
         Text | None,
         doc(
-            "Only events with this correlation id, or with this text in the account, device, detail or identity.",
+            "Only events with this correlation id or identity, or with this text in the account, device or detail.",
             metavar="TEXT",
         ),
     ] = None
@@ -116,8 +116,8 @@ FROM (
            AND (%(outcome)s::text IS NULL OR outcome = %(outcome)s)
            AND (%(device)s::text IS NULL OR %(device)s IN (device, detail ->> 'device', detail ->> 'producer'))
            AND (%(action)s::text IS NULL OR action = %(action)s)
-           AND (%(search)s::text IS NULL OR correlation_id::text = %(search)s
-                OR strpos(concat_ws(' ', account, device, detail, encode(event_identity, 'hex')), %(search)s) > 0)
+           AND (%(search)s::text IS NULL OR %(search)s IN (correlation_id::text, encode(event_identity, 'hex'))
+                OR strpos(concat_ws(' ', account, device, detail), %(search)s) > 0)
            AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
     FROM {events} AND {bound}
     WINDOW so_far AS (ORDER BY {order} ROWS UNBOUNDED PRECEDING)
