@@ -306,6 +306,14 @@ def test_repeating_a_cancelled_command_warns(remote: Cli, tenant: str, send: tup
     assert "a delivery that is cancelled" in remote(*words).err
 
 
+def test_repeating_a_cancelled_broadcast_warns(remote: Cli, tenant: str, send: tuple[str, ...]) -> None:
+    words = ("broadcast", "send", tenant, "apollo", *send[-2:], "--all", "--idempotency-key", "k", "--json")
+    first, second = remote(*words), remote(*words)
+    assert (second.err, second.document["new"]) == ("", False)
+    assert remote("broadcast", "cancel", tenant, "apollo", first.document["broadcast"]).code == 0
+    assert "a broadcast with cancelled commands" in remote(*words).err
+
+
 def test_the_audit_list_says_how_to_continue_and_finds_an_identity(
     remote: Cli, tenant: str, send: tuple[str, ...]
 ) -> None:

@@ -313,6 +313,13 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
     )
     if accepted.unknown:
         operator.warnings.add(f"unknown devices get no command, including {', '.join(accepted.unknown)}")
+    if not accepted.new:
+        shown = await operator.transact(
+            lambda step: describe(step.connection, tenant, request.project, accepted.broadcast, operator.charge)
+        )
+        if ended := [state for state in (State.CANCELLED, State.EXPIRED, State.DEAD) if shown.states[state]]:
+            problem = f"nothing was sent, because this idempotency key belongs to a broadcast with {ended[0]} commands"
+            operator.warnings.add(f"{problem}. Check `postseal broadcast show` before you send it with a new key")
     return accepted
 
 
