@@ -1,6 +1,7 @@
 """`postseal key` for device keys and tenant signing keys."""
 
 import json
+import subprocess
 import time
 from itertools import count
 from pathlib import Path
@@ -8,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 from ran import Cli
+from running import POSTSEAL
 from test_commands import send
 
 from fleet import Device, as_owner, enrol
@@ -143,6 +145,23 @@ def test_the_repeat_of_an_interrupted_rotation_keeps_its_warning(commands: Cli) 
     with patch("postseal.registry.signing_keys.rotate", side_effect=Unavailable("the connection is lost")):
         assert commands("key", "rotate", "acme").why.count("The outcome is unknown") == 1
     assert "must enrol again" in commands("key", "rotate", "acme").err
+
+
+@pytest.mark.parametrize("other", ["rotate", "revoke"])
+def test_a_rotation_activates_only_the_key_whose_file_it_has_checked(commands: Cli, other: str) -> None:
+    """Regression: the second of two concurrent rotations activated a key that only one machine had."""
+    next_keyid = commands("key", "create", "acme", "--json").document["nextKeyid"]
+    states = list[object]()
+
+    async def run_other_command(*_: object) -> None:
+        words = ("rotate", "acme") if other == "rotate" else ("revoke", "acme", next_keyid)
+        for each in (words, ("list", "acme", "--signing", "--json")):
+            ran = subprocess.run([POSTSEAL, "key", *each], capture_output=True, check=True)
+        states.append(json.loads(ran.stdout))
+
+    with patch("postseal.registry.signing_keys._require_usable_file", run_other_command):
+        assert "this one changed nothing" in commands("key", "rotate", "acme").why
+    assert states == [commands("key", "list", "acme", "--signing", "--json").document]
 
 
 def test_revoking_the_active_signing_key_warns_and_names_the_fix(commands: Cli) -> None:

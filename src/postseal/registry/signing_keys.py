@@ -285,7 +285,7 @@ async def rotate_signing_key(operator: Operator, request: SigningRotation) -> Ro
     if next_keyid:
         await _require_usable_file(folder, tenant, next_keyid)
         with _new_key_file(operator, activated=next_keyid) as (next_key, next_file):
-            done = await operator.transact(rotate, next_key, overlap_s=overlap_s)
+            done = await operator.transact(rotate, next_key, overlap_s=overlap_s, expected_keyid=next_keyid)
     elif active:
         with _new_key_file(operator) as (key, file), _new_key_file(operator, file.stem) as (next_key, next_file):
             await _require_usable_file(folder, tenant, file.stem)
@@ -386,13 +386,17 @@ async def add(operator: Operator, public_key: bytes, state: KeyState = KeyState.
     return keyid
 
 
-async def rotate(operator: Operator, public_key: bytes, *, overlap_s: int) -> Rotation:
+async def rotate(operator: Operator, public_key: bytes, *, overlap_s: int, expected_keyid: str = "") -> Rotation:
     """Activate the next key in the current transaction. Raises AdminError.
 
     `public_key` becomes the next key, or the active key if the tenant has no next key.
+    `expected_keyid` is the next key whose file the caller has checked. No other key is then activated.
     """
     await keys.bump_keyset(operator)
     _, keyid = await _find_current(operator)
+    if expected_keyid and keyid != expected_keyid:
+        problem = "another command has just rotated or revoked the next signing key, so this one changed nothing"
+        raise AdminError(Reason.CONFLICT, f"{problem}: see `postseal key list {operator.tenant} --signing`")
     parameters = {"tenant": operator.tenant, "overlap_s": overlap_s}
     cursor = await operator.connection.execute(keys.START_RETIRING_SIGNING, parameters)
     previous, deadline = await cursor.fetchone() or (None, None)
