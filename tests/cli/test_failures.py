@@ -8,18 +8,20 @@ import re
 import socket
 import subprocess
 import threading
+from contextlib import nullcontext
 from pathlib import Path
-from typing import LiteralString
+from typing import Any, LiteralString
 from unittest.mock import Mock
 
 import pytest
-from psycopg import sql
+from psycopg import OperationalError, sql
 from psycopg.conninfo import make_conninfo
 from ran import Cli
 from running import POSTSEAL, on
 
 from fleet import as_owner, enrol
 from postseal.cli import SecretFilter
+from postseal.cli.command import Session
 from postseal.cli.output import one_line_errors
 from postseal.database import migrate
 from postseal.database.access import Access
@@ -565,3 +567,17 @@ def test_an_unknown_database_host_has_advice(cli: Cli, monkeypatch: pytest.Monke
 def test_a_command_without_a_remote_form_explains_that(cli: Cli, line: str) -> None:
     ran = cli(*f"{line}https://postseal.example".split())
     assert (ran.code, "direct access to the database" in ran.err) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("free_mb", "database_url", "warns"), [(15, None, True), (99, None, False), (0, "host=x", False)]
+)
+def test_a_lost_connection_names_a_full_disk_of_the_embedded_database(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], free_mb: int, database_url: Any, warns: bool
+) -> None:
+    """Regression: a restore onto a small disk said only that the server may have stopped."""
+    monkeypatch.setattr("postseal.cli.command.open_access", lambda *_, **__: nullcontext())
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=free_mb << 20))
+    with pytest.raises(OperationalError), Session(Settings(database_url=database_url), as_json=False).access():
+        raise OperationalError
+    assert ("Free some space" in capsys.readouterr().err) == warns

@@ -306,6 +306,7 @@ def test_other_errors_do_not_blame_the_password(home: Path, monkeypatch: pytest.
 
 def test_a_start_on_a_full_disk_has_a_remedy():
     assert "Free some space" in last_error("FATAL: could not write lock file: No space left on device")
+    assert "Free some space" in last_error("FATAL: no extension: wrote only 4096 of 8192 bytes\nPANIC: cannot abort")
     assert "Free some space" not in last_error("FATAL: could not create semaphores: No space left on device")
 
 

@@ -3,6 +3,7 @@
 import os
 import pwd
 import re
+import shutil
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from inspect import Signature, signature
 from pathlib import Path
 from typing import Annotated, Any, TypeVar, cast
 
+import psycopg
 import structlog
 from psycopg.conninfo import conninfo_to_dict
 from typer import Argument, BadParameter, Option, Typer
@@ -19,13 +21,15 @@ from postseal.cli.output import Record, one_line_errors, print_json, print_recor
 from postseal.database.access import Access, open_access
 from postseal.database.data_dir import Home, home_of
 from postseal.database.pool import Database, Part, conninfo_for
-from postseal.errors import StartupError
+from postseal.database.postmaster import SPACE_ADVICE
+from postseal.errors import StartupError, Unavailable
 from postseal.private_files import exists
 from postseal.process import defer_signals, explaining_forced_exit, run_until_signal
 from postseal.settings import Settings, load_settings
 from postseal.wire.envelope import KEYID
 
 DATABASE_VARIABLES = ("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR")
+FULL_DISK_BYTES = 32 << 20  # Two WAL segments. PostgreSQL deletes a segment that it could not complete.
 
 T = TypeVar("T")
 TenantName = Annotated[str, Argument(metavar="TENANT", help="The tenant.", show_default=False)]
@@ -73,7 +77,12 @@ class Session:
             defer_signals(),
             open_access(self.settings, log=log, migrates=migrates, creates=creates, as_owner=as_owner) as access,
         ):
-            yield access
+            try:
+                yield access
+            except (psycopg.OperationalError, Unavailable):
+                if self.settings.database_url is None:
+                    _warn_of_full_disk(home)
+                raise
 
     def print(self, document: Record) -> None:
         """Print a record as JSON or as text."""
@@ -93,6 +102,13 @@ class Session:
         with self.access() as access:
             access.check()
             return run_until_signal(flow_on(access))
+
+
+def _warn_of_full_disk(home: Path) -> None:
+    """If PostgreSQL cannot write its WAL, it crashes, and its clients see only a lost connection."""
+    with suppress(OSError):
+        if shutil.disk_usage(Home(home).data).free < FULL_DISK_BYTES:
+            say(f"warning: {SPACE_ADVICE}")
 
 
 def open_session(

@@ -411,10 +411,12 @@ def last_error(output: str) -> str:
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     errors = [line for line in lines if re.search(r"(FATAL|PANIC|error):(?! +the database system is )", line)]
     line = (errors or lines or ["no output"])[-1]
-    return f"{line}. {SPACE_ADVICE}" if is_disk_full(line) else line
+    # A full disk causes further errors, which do not name it.
+    return f"{line}. {SPACE_ADVICE}" if any(map(is_disk_full, lines)) else line
 
 
 def is_disk_full(message: str) -> bool:
     """Search PostgreSQL's text, because neither its log nor a failed connection has a SQLSTATE."""
     is_kernel_limit = re.search(r"semaphore|shared memory", message)  # These limits also give ENOSPC.
-    return not is_kernel_limit and any(os.strerror(number) in message for number in (errno.ENOSPC, errno.EDQUOT))
+    signs = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT), ": wrote only ")  # A short write has no errno.
+    return not is_kernel_limit and any(sign in message for sign in signs)
