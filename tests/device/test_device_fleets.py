@@ -366,6 +366,18 @@ def test_a_device_recovers_after_each_year_in_a_drawer(plane: Plane, device: Dev
     assert (plane.numbers("sensor"), recoveries(plane)) == ([1, 2, 3], 3)
 
 
+def test_a_recovery_clears_the_refusal_of_another_job(plane: Plane, device: Device):
+    """Regression: the status advised a new enrolment until the next `receive`."""
+    expire(plane)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(identity, "_next_credential", Mock(side_effect=OutboxFull("the disk is full")))
+        with pytest.raises(NotEnrolled):
+            device.receive(print, wait_s=0)
+    send(device, 1)
+    device.sync()
+    assert device.status().conditions == []
+
+
 @pytest.mark.parametrize("expires_again", [False, True])
 def test_recovery_survives_lost_responses(plane: Plane, device: Device, expires_again: bool):
     with losing_responses("/v1/device/keys"), pytest.raises(Unreachable):

@@ -347,6 +347,9 @@ class StoredSession(Session):
                 break
             if response.problem is None or response.problem.retryable:
                 _adopt_credential(self._store, token, response, identity.contact_ms)
+                for condition in self._home.conditions.current():  # The refused process may never run again.
+                    if condition.code == "credential_refused":
+                        self._home.conditions.clear(condition.subject, "the device has a new credential")
                 return True
             if response.reason != Reason.CONFLICT:
                 break
