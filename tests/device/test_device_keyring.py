@@ -1,5 +1,6 @@
 """With the system keyring, the device's home contains no private key."""
 
+import logging
 import os
 import sys
 import threading
@@ -82,6 +83,31 @@ def test_missing_key_keyring_or_library_is_reported_and_nothing_is_stored(
     monkeypatch.setitem(sys.modules, "keyring", None)
     with pytest.raises(HomeUnusable, match="pip install"):
         Device(kept_home)
+
+
+@pytest.mark.parametrize("has_send_failed", [False, True])
+def test_a_sync_without_the_keyring_shows_that_fault(
+    kept_home: Path, ring: PlaintextKeyring, caplog: pytest.LogCaptureFixture, has_send_failed: bool
+):
+    """Regression: a daemon without D-Bus logged only "outbox works again", and a shell's status showed no problem."""
+    with Device(kept_home) as device:
+        send(device, 1)
+    keyring.set_keyring(NoKeyring())
+    with Device(kept_home) as daemon, caplog.at_level(logging.INFO, "postseal.device.conditions"):
+        if has_send_failed:
+            with pytest.raises(HomeUnusable):
+                send(daemon, 2)
+        assert daemon.sync().acknowledged == 1
+    assert "status report fails: the system's keyring cannot be used" in caplog.text
+    assert "works again" not in caplog.text
+    assert [each.subject for each in Device.inspect(kept_home).conditions] == ["key"]
+    keyring.set_keyring(ring)
+    [condition] = Device.inspect(kept_home).conditions
+    assert condition.advice.startswith("This process can use the key now.")
+    with Device(kept_home) as device:
+        send(device, 2)
+        device.sync()
+        assert device.status().conditions == []
 
 
 def test_a_key_that_the_keyring_did_not_keep_replaces_no_key(kept_home: Path, ring: PlaintextKeyring):

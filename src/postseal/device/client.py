@@ -16,7 +16,7 @@ from weakref import finalize
 
 from postseal.device import background, system
 from postseal.device.identity import NO_DEVICE, REFUSALS, read_identity
-from postseal.device.keys import KEYRING_ADVICE, KeyStore, is_waiting_for_keyring
+from postseal.device.keys import KEY_FAULTS, KEYRING_ADVICE, KeyStore, is_waiting_for_keyring
 from postseal.device.logs import log
 from postseal.device.network.http import Backoff
 from postseal.device.network.responses import LONGEST_PAUSE_S
@@ -166,6 +166,8 @@ class Device:
         with suppress(DeviceError):  # The events are stored.
             if conditions.get("outbox") and not self.outbox.is_full():
                 conditions.clear("outbox")
+        if (own := conditions.logged.get("reporting")) and own.code in KEY_FAULTS:  # This process has just signed.
+            conditions.clear("reporting")
         background.wake(self._wakeup)
         if (threads := self._background) and not (threads.draining.is_set() or system.is_running(threads.pid)):
             self._background = None

@@ -25,7 +25,7 @@ from postseal.device.identity import (
     read_identity,
     renewal_time_ms,
 )
-from postseal.device.keys import KeyStore, KeyUnreadable, SigningKey
+from postseal.device.keys import KEY_FAULTS, KeyStore, KeyUnreadable, SigningKey
 from postseal.device.logs import log, name_projects
 from postseal.device.network.connection import TunnelUnavailable
 from postseal.device.network.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
@@ -254,7 +254,7 @@ def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_devi
     for condition in home.conditions.current():
         is_own_project = condition.subject.rpartition(" ")[2] in projects
         is_lasting = condition.subject in LASTING_SUBJECTS or (condition.code in LASTING_CODES and is_own_project)
-        is_key_fault = condition.code == KeyUnusable.code  # The enrolment has just used a working key.
+        is_key_fault = condition.code in KEY_FAULTS  # The enrolment has just used a working key.
         if is_key_fault or not (is_same_device and is_lasting):
             home.conditions.clear(condition.subject)
 

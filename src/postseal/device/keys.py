@@ -45,6 +45,7 @@ NO_FALLBACK: Final = (
 NO_SESSION: Final = (
     f"The key may be intact. {SESSION_ADVICE} Check the backend with `keyring diagnose`. If the key is lost: {NEW_CODE}"
 )
+KEY_FAULTS: Final = (KeyUnusable.code, "keyring_unusable", "keyring_silent")  # With these codes, a process cannot sign.
 
 _keyring_calls: Final = dict[int, float]()  # When each thread that waits for the keyring began to wait.
 register_at_fork(after_in_child=_keyring_calls.clear)
@@ -266,7 +267,8 @@ class KeyStore:
                 f"Start and unlock it, and check its backend with `keyring diagnose`. {SESSION_ADVICE}"
                 f" If the keyring is lost for good, delete {self._keyring_marker} and enrol with a new code."
             )
-            raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}", advice) from None
+            problem = f"the system's keyring cannot be used: {type(error).__name__}"
+            raise HomeUnusable(problem, advice, code="keyring_unusable") from None
         except BaseException as error:
             error.add_note(KEYRING_INTERRUPTED)
             raise

@@ -17,7 +17,7 @@ import msgspec
 
 from postseal.device import system
 from postseal.device.identity import REFUSALS, Identity, Renewer, read_identity
-from postseal.device.keys import KeyStore
+from postseal.device.keys import KEY_FAULTS, KeyStore
 from postseal.device.network.http import HttpClient, upkeep_pause_s
 from postseal.device.receiving.watcher import expire_markers
 from postseal.device.sending.outbox import Outbox, Stream
@@ -85,6 +85,8 @@ class Reporter:
             response = self._renewer.send_signed(partial(self._http.post, report.REPORT_PATH, document), stop)
             receipt = response.read(ReportReceipt)
         except (HomeUnusable, OutboxFull) as error:
+            if error.code in KEY_FAULTS:  # Uploads need no key, so nothing else may show this in a process that syncs.
+                conditions.report_error("reporting", error, "the device's status report fails")
             self._send_fault(error)
         except NotEnrolled as error:  # An idle device makes no other request that would show this.
             if not stop.is_set():

@@ -13,7 +13,7 @@ import msgspec
 
 from postseal.device import system
 from postseal.device.identity import REFUSALS, Identity, read_identity
-from postseal.device.keys import KeyStore
+from postseal.device.keys import KEY_FAULTS, KeyStore
 from postseal.device.logs import name_projects
 from postseal.device.network.http import NEW_CODE
 from postseal.device.receiving.claims import DELAY_SHOWN_S
@@ -36,13 +36,13 @@ from postseal.errors import (
     RETRIES,
     DeviceError,
     HomeUnusable,
-    KeyUnusable,
     NotEnrolled,
     OutboxFull,
     Reason,
     Repaired,
 )
 
+KEY_USES: Final = {"outbox": "event", "reporting": "sync"}  # The subjects that need the key, and what clears them.
 UNATTENDED_S: Final = 3_600.0
 SYNC_ADVICE: Final = "Run `postseal device sync`, or start the application. It must call `connected()` after any fork."
 BACKLOG_S: Final = 900.0  # The status shows a backlog whose first event is older than this.
@@ -272,15 +272,15 @@ def _status(
 
 def _merge_key_check(conditions: list[Condition], fault: Condition | None) -> list[Condition]:
     """A successful check does not remove the application's failure, because the application may have fewer rights."""
+    failures = {each.subject: each for each in conditions if each.subject in KEY_USES and each.code in KEY_FAULTS}
+    others = [each for each in conditions if each not in failures.values()]
     if fault:
-        return [each for each in conditions if (each.subject, each.code) != ("outbox", fault.code)] + [fault]
-    note = "This process can use the key now. If the application can too, its next event clears this problem."
-    return [
-        msgspec.structs.replace(each, advice=f"{note} Otherwise: {each.advice}")
-        if (each.subject, each.code) == ("outbox", KeyUnusable.code)
-        else each
-        for each in conditions
-    ]
+        return [*others, fault]
+    for subject, use in KEY_USES.items():  # One line is enough.
+        if failure := failures.get(subject):
+            note = f"This process can use the key now. If the application can too, its next {use} clears this problem."
+            return [*others, msgspec.structs.replace(failure, advice=f"{note} Otherwise: {failure.advice}")]
+    return conditions
 
 
 def _check_key(home: Home, identity: Identity) -> Condition | None:

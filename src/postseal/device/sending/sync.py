@@ -23,7 +23,7 @@ from operator import attrgetter
 from typing import Final
 
 from postseal.device.identity import Kinds, Renewer, read_identity
-from postseal.device.keys import KEYRING_ADVICE, KeyStore, is_waiting_for_keyring
+from postseal.device.keys import KEY_FAULTS, KEYRING_ADVICE, KeyStore, is_waiting_for_keyring
 from postseal.device.logs import name_projects
 from postseal.device.network.http import Backoff, HttpClient, upkeep_pause_s
 from postseal.device.network.responses import naming_request
@@ -397,7 +397,7 @@ class Syncer:
         elif any(each.compared_ms for each in self._senders.values()):  # Only a restore undoes a retirement.
             conditions.clear("device")
         # Pending events are already signed, so their upload does not show that the private key is usable again.
-        lacks_key = (failure := conditions.get("outbox")) and failure.code == KeyUnusable.code
+        lacks_key = (failure := conditions.get("outbox")) and failure.code in KEY_FAULTS
         if report.settled and not lacks_key and not self._outbox.is_full():
             conditions.clear("outbox")  # The database is writable and has room.
 
