@@ -345,6 +345,8 @@ def test_a_session_without_payloads_cannot_confirm_a_guess(site: ConsoleSite, sa
         assert identity not in limited.get(sample.base + "audit?outcome=any").text
         assert full.get(f"{sample.base}audit?outcome=any&search={identity}").find("<details>")
         assert not limited.get(f"{sample.base}audit?outcome=any&search={identity[:20]}").find("<details>")
+        for path in ("audit", "audit/export", "operations/audit.list_events"):
+            assert limited.get(f"{sample.base}{path}?search={identity}").status == 403
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """One request of a signed-in operator. Pages get their rights, their time limit and their redaction from here."""
 
+import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.sweep import sweep_now
 from postseal.errors import Reason, Refused
 from postseal.http.responses import status_of
+from postseal.registry.audit import EventQuery
 from postseal.registry.fields import Request
 from postseal.registry.operation import AnyOperation, In, Operation, Operator, Out, Row, load_operations
 from postseal.service.compose import Service
@@ -25,6 +27,7 @@ LIMIT_TIME: LiteralString = "SELECT set_config('statement_timeout', '2s', true)"
 # Hashes and signatures count too, because they confirm a guess of a short payload. An event id can be such a hash.
 PAYLOAD_FIELDS: Final = {"data", "envelope", "value", "text", "event_id", "event_identity", "signature"}
 HIDDEN: Final = "(hidden)"
+IDENTITY: Final = re.compile("[0-9a-f]{64}")
 
 T = TypeVar("T")
 NamePrefix = Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=63)]
@@ -114,6 +117,14 @@ class Visit:
     async def run(self, operation: Operation[In, Out], request: In, nonce: str = "") -> Out:
         """Run an operation and redact its result. Each statement of a read times out after two seconds."""
         self.require_tenant(operation)
+        # A match would confirm a guess of the payload.
+        if (
+            isinstance(request, EventQuery)
+            and IDENTITY.fullmatch(request.search or "")
+            and not self.grant.may_read_payloads
+        ):
+            advice = "search for a delivery's id or a correlation id"
+            raise Refused(Reason.ROLE_FORBIDDEN, f"a session without payloads cannot search for an identity: {advice}")
 
         async def read(operator: Operator) -> Out:
             await operator.execute(LIMIT_TIME)
