@@ -166,7 +166,8 @@ class Device:
         with suppress(DeviceError):  # The events are stored.
             if conditions.get("outbox") and not self.outbox.is_full():
                 conditions.clear("outbox")
-        if (own := conditions.logged.get("reporting")) and own.code in KEY_FAULTS:  # This process has just signed.
+        own = conditions.logged.get("reporting")
+        if own and own.code in KEY_FAULTS and not all(each.again for each in sent):  # This process has just signed.
             conditions.clear("reporting")
         background.wake(self._wakeup)
         if (threads := self._background) and not (threads.draining.is_set() or system.is_running(threads.pid)):

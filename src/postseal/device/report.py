@@ -85,7 +85,8 @@ class Reporter:
             response = self._renewer.send_signed(partial(self._http.post, report.REPORT_PATH, document), stop)
             receipt = response.read(ReportReceipt)
         except (HomeUnusable, OutboxFull) as error:
-            if error.code in KEY_FAULTS:  # Uploads need no key, so nothing else may show this in a process that syncs.
+            # Uploads need no key, so nothing else may show this in a process that syncs.
+            if error.code in KEY_FAULTS and not self._is_refused():
                 conditions.report_error("reporting", error, "the device's status report fails")
             self._send_fault(error)
         except NotEnrolled as error:  # An idle device makes no other request that would show this.
@@ -93,9 +94,8 @@ class Reporter:
                 conditions.report("reporting", error.code, error.problem, error.advice)
         except Unreachable as error:
             self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
-            is_refused = (known := conditions.get("reporting")) and known.code in REFUSALS
-            # This condition would outlast an outage that `sending` shows, and must not replace a refusal.
-            if not (stop.is_set() or is_refused or conditions.get("sending")):
+            # This condition would outlast an outage that `sending` shows.
+            if not (stop.is_set() or self._is_refused() or conditions.get("sending")):
                 text = f"the device's status report fails: {error.problem}"
                 conditions.report("reporting", "report_failed", text, error.advice)
         else:
@@ -103,6 +103,10 @@ class Reporter:
             self._check_receiver(receipt)
             return receipt
         return None
+
+    def _is_refused(self) -> bool:
+        """Whether the service has refused an earlier report. A local fault or an outage must not hide that."""
+        return bool((known := self._home.conditions.get("reporting")) and known.code in REFUSALS)
 
     def _send_fault(self, error: HomeUnusable | OutboxFull) -> None:
         """Tell the service why the device cannot report. The key may be the problem, so this is not signed."""
