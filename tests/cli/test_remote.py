@@ -312,6 +312,8 @@ def test_repeating_a_cancelled_broadcast_warns(remote: Cli, tenant: str, send: t
     assert (second.err, second.document["new"]) == ("", False)
     assert remote("broadcast", "cancel", tenant, "apollo", first.document["broadcast"]).code == 0
     assert "a broadcast with cancelled commands" in remote(*words).err
+    unknown = (*words[:6], "--device", "nobody", "--idempotency-key", "other")
+    assert ["with refused commands" in remote(*unknown).err for _ in range(2)] == [False, True]
 
 
 def test_the_audit_list_says_how_to_continue_and_finds_an_identity(

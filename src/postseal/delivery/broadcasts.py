@@ -40,6 +40,7 @@ MAX_LISTED: Final = 10_000
 MAX_DEVICES: Final = 100_000
 MAX_UNFINISHED: Final = 100  # per project
 MAX_REFUSALS_SHOWN: Final = 1_000
+FAILED_STATES: Final = (State.CANCELLED, State.EXPIRED, State.DEAD, "rejected", "replaced", "refused")
 PATH: Final = "/v1/admin/projects/{project}/broadcasts"
 REASONS: Final = (Reason.PAYLOAD_INVALID, Reason.IDEMPOTENCY_CONFLICT, Reason.SIGNING_UNAVAILABLE)
 
@@ -317,7 +318,7 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         shown = await operator.transact(
             lambda step: describe(step.connection, tenant, request.project, accepted.broadcast, operator.charge)
         )
-        if ended := [state for state in (State.CANCELLED, State.EXPIRED, State.DEAD) if shown.states[state]]:
+        if ended := [state for state in FAILED_STATES if shown.states[state]]:
             problem = f"nothing was sent, because this idempotency key belongs to a broadcast with {ended[0]} commands"
             operator.warnings.add(f"{problem}. Check `postseal broadcast show` before you send it with a new key")
     return accepted
