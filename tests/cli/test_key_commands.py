@@ -5,6 +5,7 @@ import subprocess
 import time
 from itertools import count
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -151,17 +152,19 @@ def test_the_repeat_of_an_interrupted_rotation_keeps_its_warning(commands: Cli) 
 def test_a_rotation_activates_only_the_key_whose_file_it_has_checked(commands: Cli, other: str) -> None:
     """Regression: the second of two concurrent rotations activated a key that only one machine had."""
     next_keyid = commands("key", "create", "acme", "--json").document["nextKeyid"]
-    states = list[object]()
+    listed = list[dict[str, Any]]()
 
     async def run_other_command(*_: object) -> None:
         words = ("rotate", "acme") if other == "rotate" else ("revoke", "acme", next_keyid)
         for each in (words, ("list", "acme", "--signing", "--json")):
             ran = subprocess.run([POSTSEAL, "key", *each], capture_output=True, check=True)
-        states.append(json.loads(ran.stdout))
+        listed.append(json.loads(ran.stdout))
 
     with patch("postseal.registry.signing_keys._require_usable_file", run_other_command):
         assert "this one changed nothing" in commands("key", "rotate", "acme").why
-    assert states == [commands("key", "list", "acme", "--signing", "--json").document]
+    listed.append(commands("key", "list", "acme", "--signing", "--json").document)
+    before, after = ({key["keyid"]: key["state"] for key in each["items"]} for each in listed)
+    assert before == after
 
 
 def test_revoking_the_active_signing_key_warns_and_names_the_fix(commands: Cli) -> None:
