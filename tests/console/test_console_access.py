@@ -84,6 +84,21 @@ def test_links_and_sessions_end(site: ConsoleSite, bare: Tenant, cause: str):
     assert other.get(bare.base + "audit").status == 200
 
 
+def test_a_logout_ends_a_session_whose_link_is_being_used(site: ConsoleSite, bare: Tenant):
+    link = site.link(bare.name)
+    with as_owner(site.access) as owner, ThreadPoolExecutor() as threads:
+        with owner.transaction():  # Use the link as a sign-in does.
+            owner.execute("CREATE TEMPORARY TABLE used ON COMMIT DROP AS TABLE console_sessions")
+            owner.execute("DELETE FROM console_sessions WHERE tenant = %s", [bare.name])
+            owner.execute("UPDATE used SET is_link = false, secret_hash = sha256(%s)", [link.encode()])
+            owner.execute("INSERT INTO console_sessions SELECT * FROM used WHERE tenant = %s", [bare.name])
+            operator = site.service.operator("os:ada", bare.name, None)
+            ending = threads.submit(site.portal.call, end_sessions, operator, Request())
+            until(lambda: ending.done() or waits_for_lock(site.access))
+        assert ending.result().ended == 1
+    assert bare.sql("SELECT is_link FROM console_sessions WHERE tenant = %s") == []
+
+
 def test_strangers_cannot_take_the_connections_of_a_known_session(site: ConsoleSite, bare: Tenant):
     visitor = site.sign_in(site.link(bare.name))
     assert visitor.get(bare.base + "audit").status == 200
