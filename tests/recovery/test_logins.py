@@ -1,5 +1,6 @@
 """A permission to insert intents belongs to a role. Restores and moves carry it to the role's namesake."""
 
+import asyncio
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
@@ -13,7 +14,7 @@ from psycopg import errors
 
 from applications import Application, new_application, new_intent
 from databases import empty_database
-from fleet import local_operator
+from fleet import as_owner, local_operator
 from outgoing import new_tenant
 from own_server import own_server
 from postseal.database.access import Access
@@ -26,6 +27,7 @@ from postseal.recovery.cells import Cell, number_cell, open_cell
 from postseal.recovery.fences import delete_tenant
 from postseal.registry.tenants import LoginName, NewLogin, allow_login, disallow_login
 from postseal.settings import Settings
+from until import until_async, waits_for_lock
 
 
 @pytest.fixture
@@ -160,6 +162,18 @@ async def allow(access: Access, login: str) -> None:
 async def disallow(access: Access, login: str) -> None:
     async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
         await disallow_login(local_operator(admin, "acme"), LoginName(login=login))
+
+
+@pytest.mark.anyio
+async def test_a_login_is_disallowed_even_while_its_projects_change(access: Access, application: Application):
+    """Regression: the command said that the tenant allows no such login, and the login stayed allowed."""
+    with as_owner(access) as owner:
+        with owner.transaction():
+            owner.execute("WITH old AS (DELETE FROM enqueue_logins RETURNING *) INSERT INTO enqueue_logins TABLE old")
+            disallowing = asyncio.create_task(disallow(access, application.login))
+            await until_async(lambda: disallowing.done() or waits_for_lock(access))
+        await disallowing
+        assert not owner.execute("SELECT FROM enqueue_logins").rowcount
 
 
 @pytest.mark.anyio

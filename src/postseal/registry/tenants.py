@@ -158,6 +158,7 @@ LIST_LOGINS: LiteralString = """
 SELECT login, projects, CASE WHEN login = pg_get_userbyid(role) THEN 'valid' ELSE 'void' END AS state
 FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login
 """
+FIND_LOGIN: LiteralString = "SELECT FROM enqueue_logins WHERE tenant = %(tenant)s AND login = %(login)s"
 DELETE_LOGIN: LiteralString = "DELETE FROM enqueue_logins WHERE tenant = %(tenant)s AND login = %(login)s"
 OTHER_TENANTS: LiteralString = """
 SELECT tenant FROM enqueue_logins WHERE login = %s AND login = pg_get_userbyid(role) AND tenant <> %s ORDER BY tenant
@@ -260,10 +261,10 @@ async def list_logins(operator: Operator, _: Request) -> LoginList:
 )
 async def disallow_login(operator: Operator, request: LoginName) -> None:
     """Stop a login from inserting intents. Its existing intents are still sent."""
-    if not await _delete_login(operator, request):
-        raise AdminError(
-            Reason.NOT_FOUND, f"tenant {operator.tenant!r} allows no such login: see `postseal login list`"
-        )
+    while not await _delete_login(operator, request):  # A concurrent `login allow` replaces the row.
+        if not await operator.execute(FIND_LOGIN, request):
+            problem = f"tenant {operator.tenant!r} allows no such login"
+            raise AdminError(Reason.NOT_FOUND, f"{problem}: see `postseal login list`")
     await operator.audit("login.disallow", login=request.login)
     operator.warnings.add(
         "the login's open transactions can still commit earlier intents: to stop them, "
