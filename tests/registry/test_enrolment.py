@@ -7,7 +7,7 @@ from typing import Any, LiteralString
 import pytest
 from effects import counts, execute, scalar, trail
 
-from fleet import as_owner, local_operator
+from fleet import as_owner, issue, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.errors import AdminError, Reason, Refused
@@ -16,12 +16,14 @@ from postseal.registry.credentials import (
     CredentialFilter,
     CredentialName,
     CredentialQuery,
+    NewCredential,
+    create_credential,
     list_credentials,
     revoke_credential,
     revoke_credentials,
 )
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
-from postseal.registry.enrolment import Enrolled, enrol, find_tenant, recover_credential
+from postseal.registry.enrolment import INSERT_STREAMS, Enrolled, add_key, enrol, find_tenant, recover_credential
 from postseal.registry.operation import Operator
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant
 from postseal.rules.keys import MAX_KEYS
@@ -304,8 +306,54 @@ async def test_bulk_revocation_covers_a_credential_that_is_recovered_meanwhile(
         return rows
 
     monkeypatch.setattr(Operator, "fetch", fetch_then_recover)
-    await revoke_credentials(applicant.operator, CredentialFilter())
+    await revoke_credentials(applicant.operator, CredentialFilter(role=Role.DEVICE))
     assert await identity_of(access, token.reveal()) is None
+
+
+async def test_bulk_revocation_covers_the_credentials_that_an_operator_creates_meanwhile(
+    applicant: Applicant, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: a thief's new credentials stayed valid, and the command reported success."""
+    thief = await create_credential(applicant.operator, NewCredential("operator", ["apollo"]))
+    created, fetch = list[str](), Operator.fetch
+
+    async def fetch_then_create(operator: Operator, *args: Any, **values: Any) -> list[Any]:
+        rows = await fetch(operator, *args, **values)
+        if await identity_of(access, thief.credential):
+            created.append(issue(access, "acme", None, ["apollo"], "consumer").reveal())
+        return rows
+
+    monkeypatch.setattr(Operator, "fetch", fetch_then_create)
+    assert (await revoke_credentials(applicant.operator, CredentialFilter())).revoked == 2
+    assert [await identity_of(access, each) for each in created] == [None]
+
+
+async def test_a_revoked_credential_cannot_add_a_key_while_it_is_cached(applicant: Applicant, access: Access) -> None:
+    """Regression: the thief's key became the newest, which alone can recover a credential."""
+    cached = await identity_of(access, (await applicant.send(await invited(applicant))).credential)
+    assert cached
+    await revoke_credential(applicant.operator, CredentialName(cached.credential_id))
+    new, database = applicant.with_new_key(), applicant.operator.database
+    key = {"signer": applicant.keyid, "public_key": new.public_key, "proof": new.proof(applicant.keyid)}
+    with pytest.raises(Refused, match="was revoked"):
+        await add_key(database, cached, **key, overlap_s=60)
+    assert await add_key(database, replace(cached, credential_id="of another verifier"), **key, overlap_s=60)
+
+
+async def test_a_revocation_is_authorised_for_the_projects_that_a_device_joins_meanwhile(
+    applicant: Applicant, access: Access
+) -> None:
+    """Regression: the operator of the old project ended the device's recovery in the new one."""
+    old = await identity_of(access, (await applicant.send(await invited(applicant))).credential)
+    assert old
+    limited = Operator(applicant.operator.database, Settings(), "bob", "acme", ["apollo"])
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("SELECT FROM devices FOR NO KEY UPDATE")
+        owner.execute(INSERT_STREAMS, ("acme", "d1", ["gemini"]))
+        revoking = asyncio.create_task(revoke_credential(limited, CredentialName(old.credential_id)))
+        await until_async(lambda: revoking.done() or waits_for_lock(access))
+    with pytest.raises(Refused, match="forbidden"):
+        await revoking
 
 
 async def test_invalid_codes_keys_and_proofs_are_refused(applicant: Applicant) -> None:

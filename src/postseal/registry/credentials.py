@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Annotated, Final, Literal, LiteralString
 from uuid import UUID
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
@@ -84,6 +84,16 @@ async def find_expiry(connection: Connection, tenant: str, device: str, credenti
     parameters = {"id": credential_id, "tenant": tenant, "device": device}
     row = await (await connection.execute(FIND_EXPIRY, parameters)).fetchone()
     return row[0] if row else None
+
+
+async def is_revoked(connection: Connection, tenant: str, credential_id: str) -> bool:
+    """Whether the credential is revoked, which the caller's cached identity may not show yet. Lock the device first."""
+    try:
+        parameters = (UUID(credential_id), tenant)
+    except ValueError:  # Another verifier has issued it.
+        return False
+    query = "SELECT FROM credentials WHERE credential_id = %s AND tenant = %s AND revoked_at IS NOT NULL"
+    return (await connection.execute(query, parameters)).rowcount > 0
 
 
 COUNT_CHAIN: LiteralString = """
@@ -280,10 +290,11 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
     )
     projects, device = await cursor.fetchone() or ((), None)
     operator.require_all(projects)
-    if device:  # A revocation prevents the recovery of the device's other credentials too.
-        operator.require_all({*projects, *await current_projects_of(operator.connection, operator.tenant, device)})
     if not await operator.execute(LOCK_DEVICE, request):
         await operator.execute(LOCK_IN_ORDER, request, own=operator.credential_uuid)
+    # A revocation prevents the recovery of the device's other credentials too. The lock keeps its projects unchanged.
+    if device:
+        operator.require_all({*projects, *await current_projects_of(operator.connection, operator.tenant, device)})
     if not await operator.execute(REVOKE, request, always_with_chain=always_with_chain):
         raise AdminError(
             Reason.NOT_FOUND,
@@ -379,6 +390,14 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
                 "For a holder with only this project, revoke by id, or use --device instead of --project. "
                 "--include-shared revokes all matches, and their holders then lose access to the other projects too",
             )
+    revoked = 0
+    if not (request.role or request.device):  # Until it is revoked, an operator can add credentials behind the scan.
+        revoked = await _revoke_matching(operator, structs.replace(request, role=Role.OPERATOR))
+    return Revoked(revoked + await _revoke_matching(operator, request))
+
+
+async def _revoke_matching(operator: Operator, request: CredentialFilter) -> int:
+    """Revoke credentials, newest first, and return the number of chains."""
     newest, revoked, last = dict[str | None, int](), set[str](), None
     while page := await operator.transact(Operator.fetch, _Candidate, SCAN, request, last=last, limit=ROWS_PER_STEP):
         for each in page:
@@ -392,7 +411,7 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
                     await operator.transact(_revoke, CredentialName(each.credential_id), always_with_chain=True)
                     revoked.add(each.chain)
         last = page[-1].credential_id
-    return Revoked(len(revoked))
+    return len(revoked)
 
 
 class Recovery(Result):

@@ -261,7 +261,8 @@ async def add_key(
 ) -> RenewedKey:
     """Replace the key `signer`, whose request signature was verified. It stays accepted for `overlap_s` seconds.
 
-    Raises Refused `enrolment_refused`, `conflict` if the device has too many keys, and Unavailable.
+    Raises Refused `enrolment_refused`, `conflict` if the device has too many keys, `unauthenticated` if the caller's
+    credential has just been revoked, and Unavailable.
     """
     tenant, device, keyid = caller.tenant, caller.device or "", ed25519.thumbprint(public_key)
     if not verify_proof(public_key, proof, code=signer, device=device, keyid=keyid, tenant=tenant):
@@ -270,6 +271,8 @@ async def add_key(
     async def work(connection: Connection) -> RenewedKey:
         if not await _lock_if_active(connection, tenant, device):
             _refuse("the device is retired")
+        if await credentials.is_revoked(connection, tenant, caller.credential_id):  # A new key would outlast that.
+            raise Refused(Reason.UNAUTHENTICATED, "the credential was revoked: enrol the device again")
         known = await keys.find(connection, tenant, device, keyid)
         if known is None:
             if await keys.count(connection, tenant, device) >= MAX_KEYS:
