@@ -5,10 +5,12 @@ import fcntl
 import gzip
 import os
 import stat
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from uuid import uuid4
 
@@ -21,6 +23,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from disks import in_own_namespace, mounted
 from fleet import as_owner, enrol, locked_stream
 from outgoing import new_destination
+from own_server import own_server
 from postseal.database.access import Access
 from postseal.database.data_dir import try_lock
 from postseal.database.migrate import SET_OPTION_VERSION, migrations, read_passwords
@@ -190,6 +193,23 @@ def test_a_backup_of_an_old_primary_warns(access: Access, tmp_path: Path, monkey
     with reader(access, "ALTER ROLE {} BYPASSRLS", "GRANT pg_read_all_data TO {}") as login:
         back_up(login, tmp_path / "behind", warnings.append)
     assert warnings == [backup.MAY_LACK_CHANGES]
+
+
+def test_a_backup_of_a_standby_has_the_time_of_its_last_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the archive of a disconnected standby had the current time, and replaced the good archives."""
+    warnings = list[str]()
+    with own_server() as primary, own_server(standby_of=primary) as standby:
+        access = replace(standby.access, owner=make_conninfo(standby.access.owner, target_session_attrs="standby"))
+        enrol(primary.access)
+        with psycopg.connect(access.owner, autocommit=True) as replica:
+            until(lambda: replica.execute("SELECT FROM postseal.devices").rowcount == 1)
+        primary.stop()
+        stopped_ms = time.time() * 1000
+        back_up(access, tmp_path / "recent", warnings.append)
+        assert warnings == []
+        monkeypatch.setattr(backup, "MAX_STANDBY_LAG", timedelta(0))
+        assert back_up(access, tmp_path / "behind", warnings.append).taken_at_ms <= stopped_ms
+    assert warnings == [backup.STANDBY_BEHIND]
 
 
 def test_read_only_login_is_sufficient(access: Access, archive: Path):

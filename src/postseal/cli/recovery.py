@@ -72,10 +72,11 @@ def backup_database(
 ) -> None:
     """Write an archive of the database while the service runs. Key and password files are not included.
 
-    The exit code is 3 if the command detects that the database is an old primary, or was restored and not recovered.
+    The exit code is 3 if the database may lack recent changes: it is an old primary or a standby that lags, or it was
+    restored and not recovered.
     """
     from postseal.delivery.destination_secrets import deployment_key_file
-    from postseal.recovery.backup import MAY_LACK_CHANGES, back_up
+    from postseal.recovery.backup import MAY_LACK_CHANGES, STANDBY_BEHIND, back_up
     from postseal.registry.signing_keys import folder_of
 
     settings, archive = session.settings, to.expanduser().absolute()
@@ -107,7 +108,7 @@ def backup_database(
             print_record(result | {"rows": sum(manifest.rows.values())})
             echo("These files are not in the archive. Keep copies of them, and the SHA-256, in another place:")
             print_record(excluded)
-    if MAY_LACK_CHANGES in warnings:  # After a success, the daily timer deletes earlier backups.
+    if {MAY_LACK_CHANGES, STANDBY_BEHIND} & {*warnings}:  # After a success, the daily timer deletes earlier backups.
         raise Exit(DONE_BUT_INCOMPLETE)
 
 

@@ -22,7 +22,7 @@ import zlib
 from collections.abc import Callable, Container, Generator, Iterable
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from graphlib import TopologicalSorter
 from importlib import metadata
 from itertools import chain
@@ -201,6 +201,15 @@ MAY_LACK_CHANGES = (
     "this database was restored, has failed over, or is an old primary, so the archive may lack recent changes. "
     "Keep earlier backups. If a newer primary exists, back up that server. If none exists, run `postseal recover`."
 )
+STANDBY_BEHIND = (
+    "this database is a standby whose last change is over 15 minutes old, so the archive may lack recent changes. "
+    "Keep earlier backups. Check the replication, or back up the primary."
+)
+MAX_STANDBY_LAG = timedelta(minutes=15)  # Even an idle service writes more often, when it evaluates alerts.
+# A standby that has replayed no commit since its start has at least the changes up to its last checkpoint.
+READ_REPLAY_TIME: LiteralString = (
+    "SELECT coalesce(pg_last_xact_replay_timestamp(), (pg_control_checkpoint()).checkpoint_time)"
+)
 
 
 def back_up(access: Access, archive: Path, on_warning: Callable[[str], object] = lambda _: None) -> Manifest:
@@ -219,7 +228,8 @@ def back_up(access: Access, archive: Path, on_warning: Callable[[str], object] =
             version = schema_version(connection, access.prefix)
             if connection.execute(HIDDEN_SEQUENCES).fetchone():
                 raise ArchiveError("The login may not read the database's sequences. Grant pg_read_all_data to it.")
-            [[taken_at, server]] = connection.execute("SELECT clock_timestamp(), current_setting('server_version')")
+            [[server]] = connection.execute("SELECT current_setting('server_version')")
+            taken_at = _read_time_of_data(connection, on_warning)
             rows = {table: _dump_table(connection, table, folder, files) for (table,) in connection.execute(TABLES)}
             # Sequences ignore the snapshot. Read last, they cannot be behind the rows.
             sequences = dict(connection.execute(SEQUENCES, [MAX_SEQUENCE_VALUE]).fetchall())
@@ -236,6 +246,17 @@ def back_up(access: Access, archive: Path, on_warning: Callable[[str], object] =
         folder.rename(archive)
     sync_folder(archive.parent)
     return manifest
+
+
+def _read_time_of_data(connection: psycopg.Connection, on_warning: Callable[[str], object]) -> datetime:
+    """Return the time up to which the server has all changes. After a restore, the operator repeats the later ones."""
+    [[now, is_standby]] = connection.execute("SELECT clock_timestamp(), pg_is_in_recovery()")
+    if not is_standby:
+        return now
+    [[replayed_at]] = connection.execute(READ_REPLAY_TIME)
+    if now - replayed_at > MAX_STANDBY_LAG:
+        on_warning(STANDBY_BEHIND)
+    return replayed_at
 
 
 @contextmanager
