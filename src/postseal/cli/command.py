@@ -108,7 +108,7 @@ def _warn_of_full_disk(home: Path) -> None:
     """If PostgreSQL cannot write its WAL, it crashes, and its clients see only a lost connection."""
     with suppress(OSError):
         if shutil.disk_usage(Home(home).data).free < FULL_DISK_BYTES:
-            say(f"warning: {SPACE_ADVICE}")
+            say(f"warning: {home}: {SPACE_ADVICE}")
 
 
 def open_session(
