@@ -98,8 +98,7 @@ def test_a_sync_without_the_keyring_shows_that_fault(
             with pytest.raises(HomeUnusable):
                 send(daemon, 2)
         assert daemon.sync().acknowledged == 1
-        if not has_send_failed:
-            daemon.send_all([])
+        daemon.send_all([])
     assert "status report fails: the system's keyring cannot be used" in caplog.text
     assert "works again" not in caplog.text
     assert [each.subject for each in Device.inspect(kept_home).conditions] == ["key"]
@@ -113,11 +112,17 @@ def test_a_sync_without_the_keyring_shows_that_fault(
 
 
 def test_a_sync_without_the_keyring_does_not_hide_a_revocation(plane: Plane, kept_home: Path, ring: PlaintextKeyring):
-    plane.query("UPDATE keys SET state = 'revoked' WHERE tenant = %s")
-    for backend in (ring, NoKeyring()):
-        keyring.set_keyring(backend)
-        with Device(kept_home) as device:
-            assert device.sync().blocked == {"apollo": "key_revoked"}
+    keyring.set_keyring(NoKeyring())
+    with Device(kept_home) as daemon:
+        daemon.sync()
+        plane.query("UPDATE keys SET state = 'revoked' WHERE tenant = %s")
+        for backend in (ring, NoKeyring()):
+            keyring.set_keyring(backend)
+            with Device(kept_home) as device:
+                assert device.sync().blocked == {"apollo": "key_revoked"}
+        keyring.set_keyring(ring)
+        send(daemon, 1)
+        assert [each.code for each in daemon.status().conditions] == ["key_revoked"]
 
 
 def test_a_key_that_the_keyring_did_not_keep_replaces_no_key(kept_home: Path, ring: PlaintextKeyring):

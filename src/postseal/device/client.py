@@ -164,16 +164,23 @@ class Device:
                 raise HomeUnusable(error.problem, advice, code=error.code) from None
             raise
         with suppress(DeviceError):  # The events are stored.
-            if conditions.get("outbox") and not self.outbox.is_full():
-                conditions.clear("outbox")
-        own = conditions.logged.get("reporting")
-        if own and own.code in KEY_FAULTS and not all(each.again for each in sent):  # This process has just signed.
-            conditions.clear("reporting")
+            self._clear_ended_faults(has_signed=not all(each.again for each in sent))
         background.wake(self._wakeup)
         if (threads := self._background) and not (threads.draining.is_set() or system.is_running(threads.pid)):
             self._background = None
             log.warning("this forked process has no background upload. Call `connected()` after the fork.")
         return sent
+
+    def _clear_ended_faults(self, *, has_signed: bool) -> None:
+        """Clear the conditions that a successful send disproves. A repeated event needs no key."""
+        conditions = self._home.conditions
+        failure = conditions.get("outbox")
+        if failure and (has_signed or failure.code not in KEY_FAULTS) and not self.outbox.is_full():
+            conditions.clear("outbox")
+        # Another process's report may still fail, because it can have other rights.
+        failure = conditions.get("reporting") if has_signed and "reporting" in conditions.logged else None
+        if failure and failure.code in KEY_FAULTS:
+            conditions.clear("reporting")
 
     @hides_locals
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
