@@ -1,6 +1,7 @@
 """`postseal backup` and `postseal restore`: what they print, and how they fail."""
 
 import errno
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TextIO
 from unittest.mock import patch
@@ -13,6 +14,7 @@ from fleet import as_owner, enrol
 from made_home import put_made_home
 from postseal.database.access import Access
 from postseal.database.migrate import Migration, migrations
+from postseal.recovery.backup import MAY_LACK_CHANGES, STANDBY_BEHIND, Manifest, back_up
 
 VERSION = migrations()[-1].version
 
@@ -105,6 +107,21 @@ def test_a_restore_with_violations_exits_with_3(on_database: Cli, access: Access
         )
     assert (ran.code, ran.err) == (3, "")
     assert "highest_wrong: acme apollo device-01 5" in ran.out
+
+
+@pytest.mark.parametrize(("warning", "code"), [(MAY_LACK_CHANGES, 3), (STANDBY_BEHIND, 3), ("another schema", 0)])
+def test_a_backup_that_may_lack_changes_exits_with_3(
+    on_database: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, warning: str, code: int
+) -> None:
+    """After an exit with 0, the daily timer deletes earlier backups."""
+
+    def back_up_and_warn(access: Access, archive: Path, on_warning: Callable[[str], object]) -> Manifest:
+        on_warning(warning)
+        return back_up(access, archive)
+
+    monkeypatch.setattr("postseal.recovery.backup.back_up", back_up_and_warn)
+    ran = on_database("backup", "--to", tmp_path / "archive")
+    assert (ran.code, warning in ran.err) == (code, True)
 
 
 @pytest.mark.parametrize(

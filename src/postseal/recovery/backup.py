@@ -224,12 +224,11 @@ def back_up(access: Access, archive: Path, on_warning: Callable[[str], object] =
         raise ArchiveError(f"{archive.parent} is a backup, and must not get more files. Choose a folder outside it.")
     seen = positions.copy()
     with unfinished_folder(archive) as folder:
-        with ExitStack() as files, _open_snapshot(access) as connection:
+        with ExitStack() as files, _open_snapshot(access, on_warning) as (connection, taken_at):
             version = schema_version(connection, access.prefix)
             if connection.execute(HIDDEN_SEQUENCES).fetchone():
                 raise ArchiveError("The login may not read the database's sequences. Grant pg_read_all_data to it.")
             [[server]] = connection.execute("SELECT current_setting('server_version')")
-            taken_at = _read_time_of_data(connection, on_warning)
             rows = {table: _dump_table(connection, table, folder, files) for (table,) in connection.execute(TABLES)}
             # Sequences ignore the snapshot. Read last, they cannot be behind the rows.
             sequences = dict(connection.execute(SEQUENCES, [MAX_SEQUENCE_VALUE]).fetchall())
@@ -293,7 +292,10 @@ SELECT 1 FROM pg_class WHERE relnamespace = to_regnamespace('postseal')
 
 
 @contextmanager
-def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
+def _open_snapshot(
+    access: Access, on_warning: Callable[[str], object]
+) -> Generator[tuple[psycopg.Connection, datetime]]:
+    """Yield a connection with a snapshot, and a time up to which the snapshot has all changes."""
     owner, conninfo = f"{access.prefix}_owner", accept_read_only(access.owner)
     with connect_at_startup(conninfo) as connection, watching(connection, conninfo):
         connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
@@ -307,6 +309,7 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
             )
         for name, other in connection.execute(FOREIGN_TABLES, [owner]) if can_switch else ():
             raise ArchiveError(FOREIGN_TABLE.format(role=owner, name=name, owner=other))
+        taken_at = _read_time_of_data(connection, on_warning)  # A standby keeps replaying after the snapshot.
         while True:
             if not (has_own_schema(connection, access.prefix) and (tables := connection.execute(TABLES).fetchall())):
                 raise ArchiveError("The database has no postseal schema, so there is nothing to back up.")
@@ -320,7 +323,7 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
                 if connection.execute(FIND_RESTORE_MARKER).rowcount:
                     raise ArchiveError(RESTORE_UNFINISHED)
                 pending(connection, access.prefix)
-                yield connection
+                yield connection, taken_at
                 return
 
 
