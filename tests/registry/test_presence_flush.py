@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 from fleet import as_owner, enrol
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.errors import Reason, Refusal
 from postseal.registry.presence import Presence
 
 pytestmark = pytest.mark.anyio
@@ -47,6 +48,23 @@ async def test_one_tenants_row_does_not_lose_the_activity_of_others(access: Acce
             ("zzz",),
         ]
     assert [line["tenant"] for line in logged if line["event"] == "presence_not_written"] == ["acme"]
+
+
+async def test_a_conflict_marks_a_device_as_cloned_only_in_its_project(access: Access) -> None:
+    """Regression: the credential of a project that the device had left raised an alert in its new project."""
+    caller = enrol(access).inbound(b"").caller
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO projects (tenant, project) VALUES ('acme', 'gemini')")
+        owner.execute(
+            "INSERT INTO presence SELECT tenant, device, project FROM devices JOIN projects USING (tenant) "
+            "ON CONFLICT DO NOTHING"
+        )
+        async with Database(access.of(Part.INGEST), prepare=True) as database:
+            presence = Presence(database)
+            presence.on_verdict(caller, "apollo", Refusal(Reason.SEQUENCE_CONFLICT, bytes(16)))
+            await presence.flush()
+        cloned = owner.execute("SELECT project, cloned_at IS NOT NULL FROM presence ORDER BY 1").fetchall()
+    assert cloned == [("apollo", True), ("gemini", False)]
 
 
 async def test_a_fault_of_the_whole_table_is_not_tried_for_every_tenant(access: Access) -> None:

@@ -43,7 +43,7 @@ class Activity(Struct):
     accepted: dict[str, int] = {}
     refused: dict[str, int] = {}
     advanced: set[str] = set()  # Projects with a new event that no gap holds back.
-    has_conflict: bool = False
+    conflicts: set[str] = set()  # Projects with a sequence conflict.
 
 
 # The rows are sorted, so concurrent writers lock them in the same order. A sequence conflict marks a device as cloned
@@ -52,7 +52,7 @@ WRITE_ACTIVITY: LiteralString = """
 UPDATE presence p
 SET last_seen_at = greatest(p.last_seen_at, a.seen_at),
     last_event_at = CASE WHEN a.advanced ? p.project THEN a.seen_at ELSE p.last_event_at END,
-    cloned_at = CASE WHEN a.has_conflict AND p.reported_at IS NULL THEN a.seen_at ELSE p.cloned_at END,
+    cloned_at = CASE WHEN a.conflicts ? p.project AND p.reported_at IS NULL THEN a.seen_at ELSE p.cloned_at END,
     day = a.day,
     accepted = CASE WHEN p.day = a.day THEN p.accepted ELSE 0 END + coalesce((a.accepted -> p.project)::bigint, 0),
     refused = CASE WHEN p.day = a.day THEN p.refused ELSE 0 END + coalesce((a.refused -> p.project)::bigint, 0)
@@ -60,7 +60,7 @@ FROM (
     SELECT *, now() - make_interval(secs => %(now_s)s - seen_s) AS seen_at, (now() AT TIME ZONE 'UTC')::date AS day
     FROM jsonb_to_recordset(%(rows)s::jsonb)
          AS r (tenant text, device text, seen_s float8, accepted jsonb, refused jsonb, advanced jsonb,
-               has_conflict boolean)
+               conflicts jsonb)
 ) AS a
 WHERE p.tenant = a.tenant AND p.device = a.device AND (SELECT true FROM fences WHERE fences.tenant = a.tenant) IS NULL
 """
@@ -140,7 +140,8 @@ class Presence:
                     activity.advanced.add(project)
         elif verdict.reason is Reason.KIND_UNKNOWN or not verdict.reason.retryable:
             activity.refused[project] = activity.refused.get(project, 0) + 1
-            activity.has_conflict |= verdict.reason is Reason.SEQUENCE_CONFLICT
+            if verdict.reason is Reason.SEQUENCE_CONFLICT:
+                activity.conflicts.add(project)
 
     async def store_report(self, caller: VerifiedIdentity, report: DeviceReport) -> None:
         """Write a device's report with its activity, in the projects of its credential. Raises Unavailable.
@@ -149,7 +150,7 @@ class Presence:
         """
         self.on_seen(caller)
         activity = self._unwritten.pop((caller.tenant, caller.device or ""))
-        activity.has_conflict = False  # The report says whether the device could resolve it.
+        activity.conflicts.clear()  # The report says whether the device could resolve them.
         outboxes: dict[str, dict[str, Any]] = {}
         for project, outbox in {each.project: each for each in report.outboxes}.items():
             figures = msgspec.structs.asdict(outbox)
