@@ -24,6 +24,7 @@ from postseal.registry.credentials import (
 )
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
 from postseal.registry.enrolment import INSERT_STREAMS, Enrolled, add_key, enrol, find_tenant, recover_credential
+from postseal.registry.keys import KeysQuery, list_keys
 from postseal.registry.operation import Operator
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant
 from postseal.rules.keys import MAX_KEYS
@@ -354,6 +355,20 @@ async def test_a_revocation_is_authorised_for_the_projects_that_a_device_joins_m
         await until_async(lambda: revoking.done() or waits_for_lock(access))
     with pytest.raises(Refused, match="forbidden"):
         await revoking
+
+
+async def test_a_cursor_of_another_project_is_treated_like_an_unknown_one(applicant: Applicant, access: Access) -> None:
+    """Regression: the start of the page revealed the name of another project's device."""
+    hidden = await identity_of(access, (await applicant.send(await invited(applicant, "gemini"))).credential)
+    assert hidden
+    own = [Applicant(applicant.operator, access, name) for name in ("d2", "d3")]
+    for each in own:
+        await each.send(await invited(each))
+    limited = Operator(applicant.operator.database, Settings(), "bob", "acme", ["apollo"])
+    pages = [await list_keys(limited, KeysQuery(after=each.keyid)) for each in (applicant, own[0])]
+    assert [[key.device for key in page.items] for page in pages] == [[], ["d3"]]
+    with pytest.raises(AdminError, match="does not exist"):
+        await list_credentials(limited, CredentialQuery(after=hidden.credential_id))
 
 
 async def test_invalid_codes_keys_and_proofs_are_refused(applicant: Applicant) -> None:

@@ -202,7 +202,10 @@ WHERE tenant = %(tenant)s
                                          WHERE c.tenant = %(tenant)s AND c.credential_id = %(after)s))
 ORDER BY created_at, credential_id LIMIT %(limit)s
 """
-FIND_AFTER: LiteralString = "SELECT FROM credentials WHERE tenant = %(tenant)s AND credential_id = %(after)s"
+FIND_AFTER: LiteralString = """
+SELECT FROM credentials WHERE tenant = %(tenant)s AND credential_id = %(after)s
+  AND (%(allowed_projects)s::text[] IS NULL OR projects && %(allowed_projects)s)
+"""
 
 
 @operation(
@@ -218,7 +221,7 @@ async def list_credentials(operator: Operator, request: CredentialQuery) -> Cred
         await require_visible(operator, request.device)
     limit = operator.limit_rows(request.limit)
     items = await operator.fetch(Credential, LIST, request, limit=limit)
-    if request.after and not items and not await operator.execute(FIND_AFTER, request):
+    if request.after and not await operator.execute(FIND_AFTER, request):
         raise AdminError(
             Reason.REQUEST_INVALID, "after: this credential does not exist. Start again at the first page."
         )

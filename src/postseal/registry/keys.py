@@ -236,6 +236,11 @@ async def list_keys(operator: Operator, request: KeysQuery) -> DeviceKeyList:
     if request.device:
         await devices.require_visible(operator, request.device)
     projects = None if operator.projects is None else sorted(operator.projects)
+    # The position of another project's key would reveal the name of its device. An unknown key gives an empty page too.
+    if request.after and projects is not None:
+        for last in await select(connection, DEVICE_KEYS + BY_ID, tenant, keyid=request.after):
+            if set(projects).isdisjoint(await devices.projects_of(connection, tenant, last.device or "")):
+                return DeviceKeyList([], None)
     keys = await select(
         connection, LIST, tenant, projects=projects, device=request.device, after=request.after, limit=request.limit
     )
