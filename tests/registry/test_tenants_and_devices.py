@@ -32,9 +32,10 @@ from postseal.registry.fields import Request
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.operation import Operator
+from postseal.registry.retention import SET_FOR_PROJECT, SET_FOR_TENANT, NewRetention, set_retention
 from postseal.registry.streams import NewFloor, StreamName, StreamQuery, list_streams, raise_floor, show_stream
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant, list_projects
-from until import until_async
+from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -267,3 +268,17 @@ async def test_an_invitation_reserves_the_name_against_other_projects(operator: 
     await withdraw_all_invitations(operator, Request())
     for _ in range(2):  # The operator's own invitation is no conflict.
         await invite_device(limited, NewInvitation("d3", ["apollo"]))
+
+
+@pytest.mark.parametrize("project", [None, "apollo"])
+async def test_a_retention_change_audits_the_period_that_it_replaced(
+    operator: Operator, access: Access, project: str | None
+) -> None:
+    """Regression: after a concurrent change, the audit event had the period from before that change."""
+    enrol(access)
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute(SET_FOR_PROJECT if project else SET_FOR_TENANT, {"days": 7, "tenant": "acme", "project": project})
+        changing = asyncio.create_task(set_retention(operator, NewRetention(9, project)))
+        await until_async(lambda: changing.done() or waits_for_lock(access))
+    await changing
+    assert trail(access, "acme")[-1][2] == {"from": 7, "to": 9}

@@ -181,6 +181,10 @@ class NewRetention(Request):
     project: ProjectFilter = None
 
 
+LOCK_TENANT: LiteralString = "SELECT FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE"
+LOCK_PROJECT: LiteralString = (
+    "SELECT FROM projects WHERE (tenant, project) = (%(tenant)s, %(project)s) FOR NO KEY UPDATE"
+)
 SET_FOR_TENANT: LiteralString = """
 UPDATE tenants SET payload_retention = make_interval(days => %(days)s) WHERE tenant = %(tenant)s
 """
@@ -195,6 +199,8 @@ WHERE tenant = %(tenant)s AND project = %(project)s
 )
 async def set_retention(operator: Operator, request: NewRetention) -> TenantRetention:
     """Set how many days new payloads are kept."""
+    # The lock keeps a concurrent change from falsifying the old value in the audit event.
+    await operator.execute(LOCK_PROJECT if request.project else LOCK_TENANT, request)
     before = {row.project or None: row.days for row in await operator.fetch(ProjectRetention, LIST_PERIODS)}
     await operator.execute(SET_FOR_PROJECT if request.project else SET_FOR_TENANT, request)
     await operator.audit("retention.set", request.project, **{"from": before[request.project], "to": request.days})
