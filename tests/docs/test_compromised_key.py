@@ -158,7 +158,7 @@ def test_invitations_are_withdrawn_after_an_operator_credential_leaks(deployment
         assert CliRunner().invoke(program(words), words).exit_code == 0
     listed = CliRunner().invoke(program(words := ["device", "invitations", "acme"]), words).stdout
     assert [line.split()[0] for line in listed.splitlines()] == ["device", "new-acme"]
-    _, ended, withdrawn, *_ = Operator({"TENANT": "acme"}).run("operator")
+    ended, _, withdrawn, *_ = Operator({"TENANT": "acme"}).run("operator")
     assert (ended, withdrawn) == ("0 ended\n", "1 withdrawn\n")
     with as_owner(deployment) as owner:
         assert owner.execute("SELECT tenant FROM invitations WHERE expires_at > now()").fetchall() == [("other",)]
