@@ -187,7 +187,7 @@ async def _warn_if_narrowed(operator: Operator, name: str, new: dict[str, Any]) 
             if change := next(_find_narrowings(old, new, "data"), None):
                 operator.warnings.add(
                     f"the schema now {change}, so the events of older devices may be rejected. "
-                    "To accept them, widen the schema again"
+                    "To accept them, widen the schema again, and run `postseal rejected-event retry`"
                 )
 
 

@@ -31,6 +31,7 @@ ID: Final = re.compile("[a-z0-9][a-z0-9._-]{0,62}")  # tenants, projects, produc
 IDEMPOTENCY_KEY: Final = re.compile("[A-Za-z0-9._:-]{1,128}")
 # The name of a custom kind has a dot, so it cannot collide with a built-in kind.
 CUSTOM_KIND: Final = re.compile(r"(?=.{3,63}\Z)[a-z0-9][a-z0-9_-]*(?:\.[a-z0-9][a-z0-9_-]*)+")
+KIND_NAME_ADVICE: Final = "a custom kind has a name like acme.reading, in lower case"
 RESULT_KEY_PREFIX: Final = "result:"  # The event identity of the command follows, in hex.
 RESULT_CODE: Final = re.compile("[a-z0-9_]{1,40}")
 MAX_RESULT_TEXT: Final = 500
@@ -450,7 +451,7 @@ def _require_schema(opened: Payload | CustomPayload, kinds: Kinds, *, if_unknown
     name = opened.data["kind"]
     if (kind := kinds.get(name)) is None:
         is_custom = CUSTOM_KIND.fullmatch(name)
-        fix = "add it with `postseal kind put`" if is_custom else "a custom kind has a name like acme.reading"
+        fix = "add it with `postseal kind put`" if is_custom else KIND_NAME_ADVICE
         raise Refused(if_unknown, f"$.data.kind is not a known kind: {fix}")
     if fault := kind.fault(opened.data):
         raise Refused(Reason.PAYLOAD_INVALID, fault)
@@ -471,7 +472,7 @@ def _describe_error(error: Exception) -> str:
     """Describe a decoding error without quoting values or unknown member names."""
     location, text = _error_path(error), str(error)
     if location == "$.data.kind":
-        return f"{location} is not a known kind"
+        return f"{location} is not a known kind: {KIND_NAME_ADVICE}"
     if text.startswith("Object contains unknown field "):
         return f"{location} has an unknown member"
     if absent := re.match(r"Object missing required field `([A-Za-z]+)`", text):
