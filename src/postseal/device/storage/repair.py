@@ -581,7 +581,8 @@ def _summarise_streams(
             # A user can drop every event of a project that the device has left.
             wants_events=saved["open"] and (is_in_doubt or is_file_current),
             # If the WAL is in doubt, the copied events may include dropped ones, so their count proves nothing.
-            wants_rejected=saved["rejected"] > (0 if is_in_doubt else found.get(project, 0)),
+            # The WAL can also lose a drop unnoticed. `found` then counts the dropped event, but the snapshot does not.
+            wants_rejected=max(saved["rejected"], copied["rejected"]) > (0 if is_in_doubt else found.get(project, 0)),
             contiguous=max(saved["contiguous"], copied["contiguous"]),
         )
     return streams
