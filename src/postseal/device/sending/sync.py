@@ -35,7 +35,7 @@ from postseal.device.storage.database import Unrepairable
 from postseal.device.storage.files import stamp
 from postseal.device.storage.home import Home
 from postseal.device.storage.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Reason, Unreachable
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Reason, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 
 POLL_S: Final = 0.2  # How long a project waits for a slow job of another project before it starts its own.
@@ -246,7 +246,7 @@ class Syncer:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
         if gaps := {each.project: each.gap_cause for each in self._senders.values() if each.gap_cause}:
             causes = name_projects([f"{project}: {cause.problem}" for project, cause in gaps.items()])
-            lacks_key = isinstance(error, KeyUnusable)  # The causes' advice is about an unwritable outbox.
+            lacks_key = error.code in KEY_FAULTS  # The causes' advice is about an unwritable outbox.
             remedy = "the key is usable" if lacks_key else "the outbox is writable"
             text = f"{causes}. Readers get no later events, possibly until {remedy}"
             advice = advice if lacks_key else _join_advice([*(cause.advice for cause in gaps.values()), advice])
