@@ -312,7 +312,7 @@ def test_repeating_a_cancelled_broadcast_warns(remote: Cli, tenant: str, send: t
     assert (second.err, second.document["new"]) == ("", False)
     assert remote("broadcast", "cancel", tenant, "apollo", first.document["broadcast"]).code == 0
     assert "a broadcast with cancelled commands" in remote(*words).err
-    unknown = (*words[:6], "--device", "nobody", "--idempotency-key", "other")
+    unknown = (*words[:6], "--device", "missing", "--idempotency-key", "other")
     assert ["with refused commands" in remote(*unknown).err for _ in range(2)] == [False, True]
 
 

@@ -207,7 +207,7 @@ class Ended(Result):
 async def end_sessions(operator: Operator, _: Request) -> Ended:
     """End all sessions and unused links. With a tenant, end only that tenant's sessions and links."""
     delete = "DELETE FROM console_sessions WHERE (%(tenant)s::text IS NULL OR tenant = %(tenant)s)"
-    # The first statement waits for links that are being used, so that the second sees their sessions.
+    # The first statement waits for links that are being used, so that the second statement sees their sessions.
     ended = await operator.execute(delete + " AND is_link") + await operator.execute(delete)
     await operator.audit("console.logout", sessions=ended)
     return Ended(ended)

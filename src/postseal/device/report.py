@@ -85,7 +85,7 @@ class Reporter:
             response = self._renewer.send_signed(partial(self._http.post, report.REPORT_PATH, document), stop)
             receipt = response.read(ReportReceipt)
         except (HomeUnusable, OutboxFull) as error:
-            # Uploads need no key, so nothing else may show this in a process that syncs.
+            # Uploads need no key. In a process that only syncs, the report alone reveals a key fault.
             if error.code in KEY_FAULTS and not self._is_refused():
                 conditions.report_error("reporting", error, "the device's status report fails")
             self._send_fault(error)
@@ -105,7 +105,7 @@ class Reporter:
         return None
 
     def _is_refused(self) -> bool:
-        """Whether the service has refused an earlier report. A local fault or an outage must not hide that."""
+        """Whether the service has refused an earlier report. A local fault or an outage must not hide a refusal."""
         return bool((known := self._home.conditions.get("reporting")) and known.code in REFUSALS)
 
     def _send_fault(self, error: HomeUnusable | OutboxFull) -> None:

@@ -42,7 +42,7 @@ from postseal.errors import (
     Repaired,
 )
 
-KEY_USES: Final = {"outbox": "event", "reporting": "status report"}  # What needs the key, by subject.
+KEY_USES: Final = {"outbox": "event", "reporting": "status report"}  # The action that needs the key, by subject.
 UNATTENDED_S: Final = 3_600.0
 SYNC_ADVICE: Final = "Run `postseal device sync`, or start the application. It must call `connected()` after any fork."
 BACKLOG_S: Final = 900.0  # The status shows a backlog whose first event is older than this.

@@ -90,7 +90,7 @@ async def is_revoked(connection: Connection, tenant: str, credential_id: str) ->
     """Whether the credential is revoked, which the caller's cached identity may not show yet. Lock the device first."""
     try:
         parameters = (UUID(credential_id), tenant)
-    except ValueError:  # Another verifier has issued it.
+    except ValueError:  # The credential comes from another verifier.
         return False
     query = "SELECT FROM credentials WHERE credential_id = %s AND tenant = %s AND revoked_at IS NOT NULL"
     return (await connection.execute(query, parameters)).rowcount > 0
@@ -295,7 +295,8 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
     operator.require_all(projects)
     if not await operator.execute(LOCK_DEVICE, request):
         await operator.execute(LOCK_IN_ORDER, request, own=operator.credential_uuid)
-    # A revocation prevents the recovery of the device's other credentials too. The lock keeps its projects unchanged.
+    # A revocation prevents the recovery of the device's other credentials too.
+    # The lock keeps the device from joining a project after this check.
     if device:
         operator.require_all({*projects, *await current_projects_of(operator.connection, operator.tenant, device)})
     if not await operator.execute(REVOKE, request, always_with_chain=always_with_chain):
@@ -394,7 +395,8 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
                 "--include-shared revokes all matches, and their holders then lose access to the other projects too",
             )
     revoked = 0
-    if not (request.role or request.device):  # Until it is revoked, an operator can add credentials behind the scan.
+    # Operators' credentials come first, because they can create credentials that the scan would miss.
+    if not (request.role or request.device):
         revoked = await _revoke_matching(operator, structs.replace(request, role=Role.OPERATOR))
     return Revoked(revoked + await _revoke_matching(operator, request))
 

@@ -271,7 +271,8 @@ async def add_key(
     async def work(connection: Connection) -> RenewedKey:
         if not await _lock_if_active(connection, tenant, device):
             _refuse("the device is retired")
-        if await credentials.is_revoked(connection, tenant, caller.credential_id):  # A new key would outlast that.
+        # A new key would stay valid after the revocation, and could recover a credential.
+        if await credentials.is_revoked(connection, tenant, caller.credential_id):
             raise Refused(Reason.UNAUTHENTICATED, "the credential was revoked: enrol the device again")
         known = await keys.find(connection, tenant, device, keyid)
         if known is None:
