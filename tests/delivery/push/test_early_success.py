@@ -11,8 +11,9 @@ import pytest
 from receivers import DELIVERED, local_sender, response, to
 
 from certificates import Authority
-from postseal.delivery.push.connections import MAX_BODY_BYTES, MAX_HEAD_BYTES, Connection
+from postseal.delivery.push.connections import Connection
 from postseal.delivery.push.http import HttpSender
+from postseal.delivery.push.responses import MAX_BODY_BYTES, MAX_HEAD_BYTES
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 

@@ -33,8 +33,8 @@ from standardwebhooks import Webhook
 from structlog.testing import capture_logs
 
 from postseal.delivery.push import connections, http
-from postseal.delivery.push.connections import _ResponseReader
 from postseal.delivery.push.http import MAX_RETRY_AFTER_S, PushRequest, classify_error
+from postseal.delivery.push.responses import Response, ResponseReader
 from postseal.delivery.push.secrets import Verifier, for_receiver
 from postseal.rules.delivery import ADVICE, MAX_REFUNDED_RETRIES, AttemptResult, Backoff, Code, Verdict, decide
 from postseal.rules.flow import Flow, Pause
@@ -275,16 +275,16 @@ async def test_interim_responses_are_skipped_and_heads_are_bounded():
 async def test_an_irregular_head_gives_the_same_response_at_any_read_size():
     raw = b"HTTP/1.1 103 \nRetry-After: 9\n\nHTTP/1.1 429\r\nX Y: z\r\nRetry-After : 5\r\n\r\n"
     for size in range(1, len(raw) + 1):
-        reader = _ResponseReader()
+        reader = ResponseReader()
         for start in range(0, len(raw), size):
             assert not reader.head.done()
             reader.feed(raw[start : start + size])
-        assert reader.head.result() == connections.Response(429, {"x y": "z", "retry-after": "5"})
+        assert reader.head.result() == Response(429, {"x y": "z", "retry-after": "5"})
 
 
 async def test_long_header_values_are_cut_before_they_are_parsed():
     """A Retry-After of 32,000 digits and a letter took milliseconds of the event loop."""
-    reader = _ResponseReader()
+    reader = ResponseReader()
     reader.feed(b"HTTP/1.1 429 X\r\nRetry-After: " + b"1" * 32_000 + b"x\r\n\r\n")
     assert len(reader.head.result().headers["retry-after"]) == 1_024
 
@@ -313,7 +313,7 @@ async def test_a_failed_push_leaves_nothing_for_the_garbage_collector(script: Sc
         try:
             await sender.send(to(receiver.url if script else "http://127.0.0.1:1/"))
             await asyncio.sleep(0)
-            assert not [each for each in gc.get_objects(0) if isinstance(each, PushRequest | _ResponseReader)]
+            assert not [each for each in gc.get_objects(0) if isinstance(each, PushRequest | ResponseReader)]
         finally:
             gc.enable()
 

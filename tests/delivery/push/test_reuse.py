@@ -25,6 +25,7 @@ from structlog.testing import capture_logs
 
 from certificates import Authority
 from postseal.delivery.push import connections
+from postseal.delivery.push.responses import NoResponse, Response
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
@@ -119,7 +120,7 @@ async def test_only_a_refusal_counts_before_the_first_request(
     """A 429 that arrived before the request was written cost an attempt."""
     request = connections.Connection.request
 
-    async def request_late(connection: connections.Connection, data: bytes) -> connections.Response:
+    async def request_late(connection: connections.Connection, data: bytes) -> Response:
         with listener.accept()[0] as accepted:
             accepted.sendall(early)
             await until_async(connection.transport.is_closing)
@@ -138,7 +139,7 @@ async def test_a_refusal_on_an_idle_connection_answers_no_request():
         assert isinstance(connection, connections.Connection)
         idle.set()
         await until_async(connection.transport.is_closing)
-        with pytest.raises(connections.NoResponse):
+        with pytest.raises(NoResponse):
             await connection.request(b"")
 
 

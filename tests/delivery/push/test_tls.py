@@ -33,6 +33,7 @@ from certificates import Authority, make_authority
 from postseal import limits
 from postseal.delivery.push import connections
 from postseal.delivery.push.http import classify_error
+from postseal.delivery.push.responses import Response
 from postseal.delivery.push.tls import HandshakeThreads
 from postseal.errors import StartupError
 from postseal.limits import LoopShare, _steps
@@ -88,7 +89,7 @@ async def test_a_reset_after_the_handshake_does_not_hide_the_demand_for_a_client
     tls.verify_mode = ssl.CERT_REQUIRED
     request, is_requesting, has_reacted = connections.Connection.request, threading.Event(), threading.Event()
 
-    async def request_late(connection: connections.Connection, data: bytes) -> connections.Response:
+    async def request_late(connection: connections.Connection, data: bytes) -> Response:
         is_requesting.set()
         assert has_reacted.wait(60)  # Blocks the event loop, like a process that loses the processor.
         return await request(connection, data)

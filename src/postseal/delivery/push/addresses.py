@@ -1,4 +1,4 @@
-"""Protection against request forgery: URL validation, address vetting and DNS (protocol section 7).
+"""Receivers' addresses: URL validation, vetting against request forgery, DNS, and their order (protocol section 7).
 
 `Resolver.resolve` is the only source of receivers' addresses. Connections use its result without a second lookup,
 which defeats DNS rebinding.
@@ -11,6 +11,8 @@ import socket
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from http import HTTPStatus
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from itertools import islice, zip_longest
 from typing import NamedTuple
@@ -35,6 +37,10 @@ SHARED_THREADS = 48
 """The other threads are reserved for tenants that have no lookup running."""
 SLOW_LOOKUP_S = 2.0
 USE_RECENT_AFTER_S = 0.25
+FAILED_FOR_S = 600.0
+MAX_FAILURES = 3
+CONTENT_STATUSES = {400, 409, 413, 415, 422}
+"""These refuse the content of a request, so the server probably works."""
 
 _SPECIAL = tuple(
     ip_network(block)
@@ -80,6 +86,34 @@ class AddressRefused(OSError):
 
 class ResolverBusy(OSError):
     """No thread was free for the DNS lookup."""
+
+
+class Origin(NamedTuple):
+    """The pool's key. TLS is verified for `host`; a proxy is asked to connect to `address`, if set.
+
+    The key includes the tenant, because a request can leave data on a connection, such as an unread body.
+    """
+
+    tls: bool
+    host: str
+    port: int
+    address: str | None = None
+    tenant: str = ""
+
+    @classmethod
+    def parse(cls, url: str) -> "Origin":
+        """Read the origin of an HTTP or HTTPS URL. Raises ValueError."""
+        parts = urlsplit(url)
+        if parts.scheme not in {"http", "https"} or not parts.hostname:
+            raise ValueError("The URL is not an HTTP URL.")
+        tls = parts.scheme == "https"
+        return cls(tls, parts.hostname, parts.port or (443 if tls else 80))
+
+    def authority(self, *, default_port: bool = False) -> str:
+        """Format `host:port`. The scheme's default port is included only on request."""
+        host = self.address or self.host
+        text = f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
+        return text if default_port else text.removesuffix(":443" if self.tls else ":80")
 
 
 def check_url(url: str, *, allow_http: bool) -> None:
@@ -283,3 +317,49 @@ def _getaddrinfo(host: str) -> list[str]:
     infos = _socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
     # The fourth item of an IPv6 socket address is its scope id, which vetting must see.
     return [f"{address[0]}%{address[-1]}" if any(address[3:]) else str(address[0]) for *_, address in infos]
+
+
+class AddressOrder:
+    """Orders addresses so that failing ones come last. A failure affects only the requests to its own origin.
+
+    A missing response counts as MAX_FAILURES failures. An error response counts as one, because it may be about one
+    delivery. The count is capped at MAX_FAILURES, so that a recovered address is soon tried when the others fail too.
+    CONTENT_STATUSES are capped one lower, so a first attempt prefers such an address to one without a response.
+    """
+
+    def __init__(self) -> None:
+        self._ranks = Cache[Origin, tuple[int, float]](entries=10_000, ttl_s=FAILED_FOR_S, clock=time.monotonic)
+        self._orders = Cache[frozenset[str], Sequence[str]](entries=10_000, ttl_s=86_400, clock=time.monotonic)
+
+    def record(self, origin: Origin, address: str | None, status: int | None) -> None:
+        """Record the status of a response, or None if there was none. An unknown address is ignored."""
+        if address is None:
+            return
+        if status is not None and status < HTTPStatus.MULTIPLE_CHOICES:
+            self._ranks.discard(origin._replace(address=address))
+        else:
+            limit = MAX_FAILURES - 1 if status in CONTENT_STATUSES else MAX_FAILURES
+            count = min(self._rank(origin, address)[0] + 1, limit) if status else limit
+            self._ranks.put(origin._replace(address=address), (count, time.monotonic()))
+
+    def sort(self, origin: Origin, addresses: Sequence[str], attempt: int) -> list[str]:
+        """Order addresses by their failures in a row, then by the time of their last failure.
+
+        Equal addresses rotate, because a retry may come after the failure is forgotten.
+        """
+        # A retry does not prefer an address that answers with CONTENT_STATUSES, because it may refuse every request.
+        limit = MAX_FAILURES if attempt == 1 else MAX_FAILURES - 1
+        return sorted(self.rotate(addresses, attempt), key=partial(self._rank, origin, limit=limit))
+
+    def rotate(self, addresses: Sequence[str], attempt: int) -> list[str]:
+        """Start each attempt at the next address."""
+        # A name server that rotates its answers would cancel out this rotation, so the order first seen is kept.
+        key = frozenset(addresses)
+        if len(addresses) > 1 and not self._orders.peek(key):
+            self._orders.put(key, addresses)
+        addresses, first = self._orders.peek(key) or addresses, (attempt - 1) % len(addresses)
+        return [*addresses[first:], *addresses[:first]]
+
+    def _rank(self, origin: Origin, address: str, limit: int = MAX_FAILURES) -> tuple[int, float]:
+        count, failed_s = self._ranks.peek(origin._replace(address=address)) or (0, 0.0)
+        return min(count, limit), failed_s

@@ -8,7 +8,6 @@ import asyncio
 import errno
 import fcntl
 import os
-import re
 import select
 import socket
 import ssl
@@ -21,25 +20,24 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
-from typing import NamedTuple, Protocol, cast
-from urllib.parse import urlsplit
+from typing import Protocol, cast
 
-import httptools
 import structlog
 
-from postseal import names
-from postseal.delivery.push.addresses import alternate_families
+from postseal.delivery.push.addresses import Origin
+from postseal.delivery.push.proxy import (
+    BALANCER_STATUSES,
+    PROXY_DOWN,
+    ProxyFailed,
+    UnexplainedFailure,
+    check_proxy_response,
+    parse_proxy,
+)
+from postseal.delivery.push.responses import MAX_HEAD_BYTES, STATUS_LINE, NoResponse, Response, ResponseReader
 from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer, read_leftover
-from postseal.errors import NO_ROUTE, StartupError
+from postseal.errors import NO_ROUTE
 from postseal.limits import Cache, read_in_slice
-from postseal.urls import format_proxy_login, split_server_url
 
-MAX_HEAD_BYTES = 32_768
-MAX_BODY_BYTES = 65_536
-MAX_VALUE_BYTES = 1_024
-"""The rest of a header value is dropped, because parsing it would cost event loop time."""
-MAX_PARTS = 256
-"""Headers, interim responses and chunks of one response. Each costs event loop time, however small it is."""
 MAX_DRAINING = 64
 DRAIN_TIMEOUT_S = 1.0
 FIRST_POLL_S = 0.01
@@ -54,105 +52,13 @@ ADDRESS_TIMEOUT_GROWTH = 1.25
 """Each timeout gives the next address more time, so that a distant receiver is reached too."""
 SILENT_FOR_S = 30.0
 """After a connect timeout, an address is tried last for this long. It is short, because the others may be worse."""
-FAILED_FOR_S = 600.0
-MAX_FAILURES = 3
-CONTENT_STATUSES = {400, 409, 413, 415, 422}
-"""These refuse the content of a request, so the server probably works."""
 PROXY_CHECK_TIMEOUT_S = 2.0
-PROXY_MAX_STALE_S = 600.0
-"""How long the proxy's last known addresses are used if its lookup is slow or fails."""
-PROXY_DOWN = "The proxy is unavailable or does not respond. Check the proxy, its connection limit and egress_proxy."
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
-_STATUS_LINE = re.compile(rb"[\r\n]*HTTP/\d\.\d (\d{3})(?!\S)")
 _REFUSALS = (b"HTTP/1.1 4", b"HTTP/1.1 5", b"HTTP/1.0 4", b"HTTP/1.0 5")
 _CLOSING_STATUSES = {400, 408, 503}  # A server or proxy may send these when it closes an idle connection.
-_FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
-    403: "Allow the receiver in the proxy's rules.",
-    429: "Raise its rate limit.",
-}
-# The errors of X-Squid-Error and of Proxy-Status (RFC 9209).
-_DENIAL = re.compile("ERR_ACCESS_DENIED|Access Denied")
-_DNS_ERROR = re.compile("ERR_DNS_FAIL|dns_")
-_OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|connection_limit|.*_ip_prohibited")
-_ROUTE_ERROR = re.compile("ERR_CONNECT_FAIL (101|113)|destination_ip_unroutable")  # ENETUNREACH, EHOSTUNREACH
-_CONNECT_ERROR = re.compile("ERR_(CONNECT_FAIL|CANNOT_FORWARD)|connection_(refused|timeout)|destination_")
-_TRANSFER_ERROR = re.compile("ERR_(READ|WRITE|ZERO_SIZE)_|connection_(terminated|read|write)|http_response_timeout")
-_BALANCER_STATUSES = {502, 503, 504}
-_UNREACHABLE_STATUSES = {500, *_BALANCER_STATUSES}  # Tinyproxy reports a refused connection with 500.
 
 _log = structlog.get_logger("postseal.delivery.push")
-
-
-class ResponseTooLarge(OSError):
-    """The response head exceeds MAX_HEAD_BYTES or MAX_PARTS."""
-
-
-class NoResponse(OSError):
-    """The connection closed without a response to this request. `alert` is the receiver's TLS alert, if any."""
-
-    def __init__(self, cause: Exception | None = None) -> None:
-        super().__init__()
-        self.alert = cause if "ALERT" in str(getattr(cause, "reason", "")) else None
-
-
-class ProxyFailed(OSError):
-    """The egress proxy is unreachable, fails or refuses the request. The message says what to do."""
-
-
-class ProxyLookupFailed(ProxyFailed):
-    """The proxy cannot resolve the receiver's name, or this machine cannot resolve the proxy's."""
-
-
-class ReceiverSilent(OSError):
-    """The proxy got no response from the receiver. The message says what to do."""
-
-
-class ReceiverUnreachable(ReceiverSilent):
-    """The proxy could not connect, so the receiver has not seen the request."""
-
-
-class UnexplainedFailure(ReceiverUnreachable):
-    """A CONNECT got a plain 502, 503 or 504. That can also come from a load balancer whose proxies are down."""
-
-
-class ProxyHasNoRoute(ProxyFailed, ReceiverUnreachable):
-    """The proxy has no route to one address of the receiver."""
-
-
-class Response(NamedTuple):
-    """A response head, with lower-case header names."""
-
-    status: int
-    headers: Mapping[str, str]
-
-
-class Origin(NamedTuple):
-    """The pool's key. TLS is verified for `host`; a proxy is asked to connect to `address`, if set.
-
-    The key includes the tenant, because a request can leave data on a connection, such as an unread body.
-    """
-
-    tls: bool
-    host: str
-    port: int
-    address: str | None = None
-    tenant: str = ""
-
-    @classmethod
-    def parse(cls, url: str) -> "Origin":
-        """Read the origin of an HTTP or HTTPS URL. Raises ValueError."""
-        parts = urlsplit(url)
-        if parts.scheme not in {"http", "https"} or not parts.hostname:
-            raise ValueError("The URL is not an HTTP URL.")
-        tls = parts.scheme == "https"
-        return cls(tls, parts.hostname, parts.port or (443 if tls else 80))
-
-    def authority(self, *, default_port: bool = False) -> str:
-        """Format `host:port`. The scheme's default port is included only on request."""
-        host = self.address or self.host
-        text = f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
-        return text if default_port else text.removesuffix(":443" if self.tls else ":80")
 
 
 @dataclass(slots=True)
@@ -163,52 +69,6 @@ class Peers:
     proxy: str | None = None
     unreachable: list[str] = field(default_factory=list[str])  # These were silent or refused the connection.
     has_alternative: bool = False  # Whether the connection could have gone to another address.
-
-
-class AddressOrder:
-    """Orders addresses so that failing ones come last. A failure affects only the requests to its own origin.
-
-    A missing response counts as MAX_FAILURES failures. An error response counts as one, because it may be about one
-    delivery. The count is capped at MAX_FAILURES, so that a recovered address is soon tried when the others fail too.
-    CONTENT_STATUSES are capped one lower, so a first attempt prefers such an address to one without a response.
-    """
-
-    def __init__(self) -> None:
-        self._ranks = Cache[Origin, tuple[int, float]](entries=10_000, ttl_s=FAILED_FOR_S, clock=time.monotonic)
-        self._orders = Cache[frozenset[str], Sequence[str]](entries=10_000, ttl_s=86_400, clock=time.monotonic)
-
-    def record(self, origin: Origin, address: str | None, status: int | None) -> None:
-        """Record the status of a response, or None if there was none. An unknown address is ignored."""
-        if address is None:
-            return
-        if status is not None and status < HTTPStatus.MULTIPLE_CHOICES:
-            self._ranks.discard(origin._replace(address=address))
-        else:
-            limit = MAX_FAILURES - 1 if status in CONTENT_STATUSES else MAX_FAILURES
-            count = min(self._rank(origin, address)[0] + 1, limit) if status else limit
-            self._ranks.put(origin._replace(address=address), (count, time.monotonic()))
-
-    def sort(self, origin: Origin, addresses: Sequence[str], attempt: int) -> list[str]:
-        """Order addresses by their failures in a row, then by the time of their last failure.
-
-        Equal addresses rotate, because a retry may come after the failure is forgotten.
-        """
-        # A retry does not prefer an address that answers with CONTENT_STATUSES, because it may refuse every request.
-        limit = MAX_FAILURES if attempt == 1 else MAX_FAILURES - 1
-        return sorted(self.rotate(addresses, attempt), key=partial(self._rank, origin, limit=limit))
-
-    def rotate(self, addresses: Sequence[str], attempt: int) -> list[str]:
-        """Start each attempt at the next address."""
-        # A name server that rotates its answers would cancel out this rotation, so the order first seen is kept.
-        key = frozenset(addresses)
-        if len(addresses) > 1 and not self._orders.peek(key):
-            self._orders.put(key, addresses)
-        addresses, first = self._orders.peek(key) or addresses, (attempt - 1) % len(addresses)
-        return [*addresses[first:], *addresses[:first]]
-
-    def _rank(self, origin: Origin, address: str, limit: int = MAX_FAILURES) -> tuple[int, float]:
-        count, failed_s = self._ranks.peek(origin._replace(address=address)) or (0, 0.0)
-        return min(count, limit), failed_s
 
 
 class Pooled(Protocol):
@@ -234,7 +94,7 @@ class Connection(asyncio.Protocol):
         self.tenant = origin.tenant  # Reading a response counts against its share of the event loop.
         self.last_push: Mapping[str, str] = {}  # Its project and destination, for the log.
         self._pool = pool
-        self._reader: _ResponseReader | None = None
+        self._reader: ResponseReader | None = None
         self._is_connect = False
         self._is_new = True
         self.is_reused = self._has_extra_response = self._is_cut_short = False
@@ -259,7 +119,7 @@ class Connection(asyncio.Protocol):
         self._is_new, self._is_connect = False, request.startswith(b"CONNECT ")
         self._request_bytes = len(request)
         is_reused = self.is_reused  # The next request may take the connection before this call returns.
-        reader = self._reader = _ResponseReader(has_alternative=self.peers.has_alternative)
+        reader = self._reader = ResponseReader(has_alternative=self.peers.has_alternative)
         reader.has_unsent = not self._is_connect  # A proxy's success proves that it has read the CONNECT.
         if self._early_refusal:
             with suppress(OSError):
@@ -283,7 +143,7 @@ class Connection(asyncio.Protocol):
                 self._reset()
             del reader  # Its exception would form a reference cycle with this frame, and keep the request.
 
-    async def _finish_sending(self, reader: "_ResponseReader") -> None:
+    async def _finish_sending(self, reader: ResponseReader) -> None:
         """After an early success, wait until the receiver has the whole request or the connection is closed."""
         poll_s = FIRST_POLL_S
         while self._is_sending_after_success(reader):
@@ -293,7 +153,7 @@ class Connection(asyncio.Protocol):
                 reader.has_unsent = self._count_unsent() > 0
                 self._reuse_or_close(reader)
 
-    def _is_sending_after_success(self, reader: "_ResponseReader") -> bool:
+    def _is_sending_after_success(self, reader: ResponseReader) -> bool:
         return self._reader is reader and reader.is_early_success
 
     def _reset(self) -> None:
@@ -330,7 +190,7 @@ class Connection(asyncio.Protocol):
         """Parse response data. Invalid, excessive or unsolicited data closes the connection."""
         if self.is_reused and self._reader and self._count_unsent() >= self._request_bytes:
             self._reset()  # A real response would have carried the TCP acknowledgement of a part of the request.
-        if (self._reader is None or self._reader.is_complete) and (status := _STATUS_LINE.match(data)):
+        if (self._reader is None or self._reader.is_complete) and (status := STATUS_LINE.match(data)):
             self._on_extra_response(int(status[1]))
         if self._reader is None:
             # A busy receiver may send an error before it reads the request. An unsolicited success is never accepted.
@@ -377,7 +237,7 @@ class Connection(asyncio.Protocol):
         poll.register(self.socket, select.POLLIN)
         return bool(poll.poll(0))
 
-    def _reuse_or_close(self, reader: "_ResponseReader") -> None:
+    def _reuse_or_close(self, reader: ResponseReader) -> None:
         """Reuse, drain or close the connection, unless the request is still in progress."""
         if not reader.head.done() or reader.is_early_success:
             return
@@ -395,119 +255,6 @@ class Connection(asyncio.Protocol):
             self.close()
 
 
-class _ResponseReader:
-    """Parses exactly one final response. httptools calls the `on_` methods."""
-
-    def __init__(self, *, has_alternative: bool = False) -> None:
-        self._has_alternative = has_alternative
-        self.head: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        self.size = self._header_size = self._parts = 0
-        self._status: int | None = None  # Of the head that is being read leniently.
-        self.is_complete = self.keep_alive = self.is_lenient = self._is_success = False
-        self.extra_status: int | None = None  # Of a second response in the same read.
-        self.has_unsent = True  # Whether a part of the request may still be on this machine.
-        self.send_error: Exception | None = None  # The error that cut the request short after an early success.
-        self._received = bytearray()
-        self._headers: dict[str, str] = {}
-        self._parser = httptools.HttpResponseParser(self)
-
-    @property
-    def is_early_success(self) -> bool:
-        """Whether the receiver has reported success for a request that is still being sent."""
-        return self._is_success and self.has_unsent
-
-    def feed(self, data: bytes) -> None:
-        # After an early success, surplus or invalid data only prevents reuse. Closing would cut the request short.
-        self.is_lenient |= self.is_complete
-        self._received += data[: max(0, MAX_HEAD_BYTES + 1 - self.size)]
-        self.size += len(data)
-        try:
-            if not self.is_lenient:
-                self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-            if self._header_size > MAX_HEAD_BYTES or self._parts > MAX_PARTS:
-                raise ResponseTooLarge from None
-            if (self.head.done() and not self.is_early_success) or not _STATUS_LINE.match(self._received):
-                raise OSError("The response is not valid HTTP.") from None
-            self.is_lenient, self._headers, self._header_size, self._parts = True, {}, 0, 0
-        if self.is_lenient:
-            self._read_leniently()
-        if self.size > MAX_HEAD_BYTES + (MAX_BODY_BYTES if self.head.done() else 0):
-            raise ResponseTooLarge
-        if self.is_complete:
-            self.end()
-
-    def _read_leniently(self) -> None:
-        """Read the complete lines of a head that httptools has refused. Only the status must be unambiguous."""
-        while not self.head.done() and (end := self._received.find(b"\n")) >= 0:
-            line = bytes(self._received[:end]).removesuffix(b"\r")
-            del self._received[: end + 1]
-            name, colon, value = line.partition(b":")
-            if self._status is None and (status := _STATUS_LINE.match(line)):
-                self._count_part()
-                self._status = int(status[1])
-            elif self._status is not None and not line:
-                self._end_head(self._status)
-                self._status = None
-            elif not line or line.startswith((b" ", b"\t")):  # The continuation of a folded header is dropped.
-                self._count_part()
-            elif self._status is not None and colon:
-                self.on_header(name.strip(), value.strip())
-            else:
-                raise OSError("The response is not valid HTTP.")
-
-    def end(self, error: Exception | None = None) -> None:
-        vars(self).pop("_parser", None)  # Breaks a reference cycle: the service rarely runs the garbage collector.
-        if not self.head.done():
-            self.head.set_exception(
-                (error or OSError("The response is incomplete.")) if self.size else NoResponse(error)
-            )
-        elif self.is_early_success and not isinstance(error, ConnectionError):  # A reset is the receiver's decision.
-            self.send_error = error
-
-    def on_message_begin(self) -> None:
-        self.keep_alive = False  # Data after a complete response prevents reuse.
-        self._count_part()
-
-    def _count_part(self) -> None:
-        self._parts += 1
-        if self._parts > MAX_PARTS:
-            raise ResponseTooLarge
-
-    on_chunk_header = _count_part
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self._count_part()
-        self._header_size += len(name) + len(value)
-        if self._header_size > MAX_HEAD_BYTES:
-            raise ResponseTooLarge
-        key, text = name.decode("latin-1").lower(), value.decode("latin-1")
-        if key in {"retry-after", "ratelimit"} and key in self._headers:
-            text = f"{self._headers[key]},{text}"
-        self._headers[key] = text[:MAX_VALUE_BYTES]
-
-    def on_headers_complete(self) -> None:
-        if self.is_complete:
-            self.extra_status = self._parser.get_status_code()
-            raise OSError("The receiver sent a second response.")
-        self._end_head(self._parser.get_status_code())
-
-    def _end_head(self, status: int) -> None:
-        if status < HTTPStatus.CONTINUE or status == HTTPStatus.SWITCHING_PROTOCOLS:
-            raise OSError("The status is neither interim nor final.")
-        if status >= HTTPStatus.OK:
-            self._is_success = status < HTTPStatus.MULTIPLE_CHOICES
-            self.head.set_result(Response(status, self._headers))
-        self._headers = {}  # Keeps interim headers and trailers out of the final head.
-
-    def on_message_complete(self) -> None:
-        # A failure closes the connection, so that the next request can reach another address or another backend.
-        first_failure = HTTPStatus.MULTIPLE_CHOICES if self._has_alternative else HTTPStatus.INTERNAL_SERVER_ERROR
-        status = self._parser.get_status_code()
-        is_healthy = status < first_failure or status == HTTPStatus.TOO_MANY_REQUESTS
-        self.is_complete, self.keep_alive = self.head.done(), is_healthy and self._parser.should_keep_alive()
-
-
 class Pool:
     """Opens and reuses connections. Raises StartupError if `proxy_url` is invalid.
 
@@ -518,7 +265,7 @@ class Pool:
 
     def __init__(self, tls: ssl.SSLContext, proxy_url: str | None, size: int, timeout_s: float) -> None:
         self._tls, self._size, self._timeout_s = tls, size, timeout_s
-        self.proxy, self.proxy_header = (None, "") if proxy_url is None else _parse_proxy(proxy_url)
+        self.proxy, self.proxy_header = (None, "") if proxy_url is None else parse_proxy(proxy_url)
         self.open: set[Pooled] = set()
         self._threads = HandshakeThreads()
         # Oldest first, each with the timer that closes it.
@@ -590,7 +337,7 @@ class Pool:
         except OSError as error:
             # Even a working proxy may close the connection here, so that counts only if the push failed the same way.
             return isinstance(error, type(failure))
-        return isinstance(failure, UnexplainedFailure) and status in _BALANCER_STATUSES
+        return isinstance(failure, UnexplainedFailure) and status in BALANCER_STATUSES
 
     async def _probe_proxy(self, proxy: Origin, address: str) -> int:
         """Send a request that the proxy must answer itself (RFC 9110, section 7.6.2). Returns the response's status."""
@@ -719,15 +466,6 @@ class Pool:
         await layer.shake_hands(self._threads, caller)
 
 
-async def resolve_proxy(proxy: Origin) -> list[str]:
-    """Return the proxy's addresses, which are not vetted. Raises ProxyLookupFailed."""
-    try:
-        return alternate_families(await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S))
-    except OSError:
-        advice = "This machine cannot resolve the proxy's name. Check its name servers and the setting egress_proxy."
-        raise ProxyLookupFailed(advice) from None
-
-
 async def _connect_socket(peer: tuple[str, int]) -> socket.socket:
     sock = socket.socket(socket.AF_INET6 if ":" in peer[0] else socket.AF_INET)
     try:
@@ -751,57 +489,3 @@ async def _connect(sock: socket.socket, peer: tuple[str, int]) -> None:
         code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     if code:
         raise OSError(code, os.strerror(code))
-
-
-def is_denied_by_squid(response: Response) -> bool:
-    """Whether a rule of Squid has refused the request. The rule can choose the status, such as a redirect."""
-    is_failure = response.status >= HTTPStatus.MULTIPLE_CHOICES
-    return is_failure and bool(_DENIAL.search(response.headers.get("x-squid-error", "")))
-
-
-def check_proxy_response(response: Response, origin: Origin) -> None:
-    """Raise ProxyFailed or ReceiverSilent for a proxy's error response, unless it may be the receiver's.
-
-    Only the proxy can answer a CONNECT, so the proxy is at fault unless its answer can mean an unreachable receiver.
-    An http:// receiver can forge a proxy's error to get attempts refunded. Status 429 does the same, and in both cases
-    the refunds end after three days.
-    """
-    status, headers = response
-    is_connect = origin.tls
-    marker = re.search(r";\s*error=(\w*)", headers.get("proxy-status", ""))
-    error = headers.get("x-squid-error", marker[1] if marker else "")
-    is_marked = error or headers.get("server", "").startswith("tinyproxy")
-    if not (is_connect or is_marked or status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
-        return
-    if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
-        return  # The receiver's own proxy has probably sent this.
-    if fix := _FIX_BY_REFUSAL.get(status) or (is_denied_by_squid(response) and _FIX_BY_REFUSAL[HTTPStatus.FORBIDDEN]):
-        if status == HTTPStatus.FORBIDDEN and origin.address is not None:
-            fix += " If they allow names only, set egress_proxy_resolves."
-        raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). {fix}")
-    if not is_connect and status < HTTPStatus.INTERNAL_SERVER_ERROR:
-        return
-    # Some versions of Squid report a failed lookup as having no destination to forward to.
-    if _DNS_ERROR.match(error) or (origin.address is None and error.startswith("ERR_CANNOT_FORWARD")):
-        raise ProxyLookupFailed("The proxy cannot resolve the receiver. Check the URL and the proxy's name servers.")
-    if _OWN_ERROR.match(error) or (status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers):
-        raise ProxyFailed(f"The proxy is failing or overloaded (status {status}). Check the proxy's log.")
-    if _ROUTE_ERROR.match(error):
-        raise ProxyHasNoRoute("The proxy has no route to the receiver. Check the URL and the proxy's network.")
-    names_receiver = _CONNECT_ERROR.match(error) or _TRANSFER_ERROR.match(error)
-    if is_connect and not (names_receiver if error else status in _UNREACHABLE_STATUSES):
-        raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). Check the proxy's log.")
-    failure = ReceiverUnreachable if is_connect or _CONNECT_ERROR.match(error) else ReceiverSilent
-    if not is_marked and status in _BALANCER_STATUSES:
-        failure = UnexplainedFailure
-    raise failure(f"The proxy gets no response from the receiver (status {status}). Check the URL and the receiver.")
-
-
-def _parse_proxy(url: str) -> tuple[Origin, str]:
-    """Return the proxy's origin and its authorization header line, which may be empty."""
-    try:
-        origin, parts = Origin.parse(url), split_server_url(url)
-    except ValueError:  # The value may contain a password, so the message does not quote it.
-        fix = "Omit any path, and percent-encode the login."
-        raise StartupError(f"egress_proxy must be a URL such as http://proxy.example.net:3128. {fix}") from None
-    return origin, format_proxy_login(parts)

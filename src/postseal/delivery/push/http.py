@@ -28,18 +28,21 @@ from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
-from postseal.delivery.push import addresses, connections, tls
-from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
-from postseal.delivery.push.connections import (
-    AddressOrder,
-    NoResponse,
-    Origin,
-    Peers,
-    Pool,
+from postseal.delivery.push import addresses, tls
+from postseal.delivery.push.addresses import AddressOrder, AddressRefused, Network, Origin, Resolver, ResolverBusy
+from postseal.delivery.push.connections import Connection, Peers, Pool
+from postseal.delivery.push.proxy import (
+    PROXY_DOWN,
     ProxyFailed,
+    ProxyHasNoRoute,
     ProxyLookupFailed,
-    ResponseTooLarge,
+    ReceiverSilent,
+    ReceiverUnreachable,
+    check_proxy_response,
+    is_denied_by_squid,
+    resolve_proxy,
 )
+from postseal.delivery.push.responses import NoResponse, ResponseTooLarge
 from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
 from postseal.errors import NO_ROUTE
 from postseal.limits import paused
@@ -220,8 +223,8 @@ class HttpSender:
                 for attempt.origin in others:
                     try:
                         return await self._exchange(attempt, limit)
-                    except (connections.ReceiverUnreachable, TimeoutError) as error:
-                        has_route |= not isinstance(error, connections.ProxyHasNoRoute)
+                    except (ReceiverUnreachable, TimeoutError) as error:
+                        has_route |= not isinstance(error, ProxyHasNoRoute)
                         self._record(attempt, None)
                 attempt.origin = last
                 return await self._exchange(attempt, limit)
@@ -229,8 +232,8 @@ class HttpSender:
             self._record(attempt, None)
             was_frozen = limit.expired() and was_frozen_at(limit.when())
             if await self.pool.is_proxy_down(error, attempt.peers.proxy):
-                return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=connections.PROXY_DOWN)
-            if isinstance(error, connections.ProxyHasNoRoute) and has_route:  # An earlier address had the real fault.
+                return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=PROXY_DOWN)
+            if isinstance(error, ProxyHasNoRoute) and has_route:  # An earlier address had the real fault.
                 return AttemptResult(Code.CONNECT_FAILED, advice="The proxy cannot connect. Check the receiver.")
             if isinstance(error, socket.gaierror) and self.pool.proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
@@ -280,15 +283,13 @@ class HttpSender:
         caller = tls.Caller(attempt.request.tenant, (limit,))
         if proxy:
             with paused(limit):
-                proxies = self._proxy_order.sort(
-                    origin, await connections.resolve_proxy(proxy), attempt.request.attempt
-                )
+                proxies = self._proxy_order.sort(origin, await resolve_proxy(proxy), attempt.request.attempt)
             connection = await self.pool.connect_by_proxy(origin, proxies, caller, attempt.peers)
         else:
             connection = await self.pool.connect(origin, await self._resolve(attempt, limit), caller, attempt.peers)
         return await self._post(connection, attempt)
 
-    async def _post(self, connection: connections.Connection, attempt: _Attempt) -> AttemptResult:
+    async def _post(self, connection: Connection, attempt: _Attempt) -> AttemptResult:
         request, host, path = attempt.request, attempt.host, attempt.path
         attempt.is_connected = attempt.is_sent = True
         attempt.peers = connection.peers
@@ -305,8 +306,8 @@ class HttpSender:
         response = await connection.request(head.encode() + request.body)
         result = classify_response(response.status, response.headers, self._now())
         if is_relayed and result.retry_after_s is None:  # Waiting is right, whichever proxy has asked for it.
-            connections.check_proxy_response(response, connection.origin)
-        elif self.pool.proxy and result.retry_after_s is None and connections.is_denied_by_squid(response):
+            check_proxy_response(response, connection.origin)
+        elif self.pool.proxy and result.retry_after_s is None and is_denied_by_squid(response):
             # A proxy that inspects TLS sends its refusal inside the tunnel.
             advice = "Squid denies the request. Check the rules of the egress proxy, and of the receiver's own proxy."
             result = replace(result, ours=True, advice=advice)
@@ -398,8 +399,8 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case ProxyFailed():
             is_dns = isinstance(error, ProxyLookupFailed)
             return AttemptResult(Code.DNS_FAILED if is_dns else Code.CONNECT_FAILED, ours=True, advice=str(error))
-        case connections.ReceiverSilent():
-            is_unreachable = isinstance(error, connections.ReceiverUnreachable)
+        case ReceiverSilent():
+            is_unreachable = isinstance(error, ReceiverUnreachable)
             return AttemptResult(Code.CONNECT_FAILED if is_unreachable else Code.ANSWER_INVALID, advice=str(error))
         case ResolverBusy() | socket.gaierror():  # One lookup cannot tell whose name servers failed.
             if isinstance(error, ResolverBusy) and _resolver_throttle.admit(tenant=tenant):

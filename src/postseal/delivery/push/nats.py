@@ -19,7 +19,7 @@ import structlog
 
 from postseal import broker
 from postseal.client_tls import create_client_context
-from postseal.delivery.push.connections import Origin
+from postseal.delivery.push.addresses import Origin
 from postseal.delivery.push.http import HttpSender, PushRequest, http_sender
 from postseal.errors import StartupError
 from postseal.rules.delivery import AttemptResult, Code
