@@ -194,9 +194,9 @@ def _advise_restart(pid: int) -> str:
 
 def _describe_crash(attempt: Attempt, problem: str = "a process ended while it handled a command") -> Condition:
     advice = (
-        "Unless the command has ended since, the service retries it."
-        " Meanwhile, this project's commands may wait for other projects' handlers, for up to one lease."
-        f" If this repeats, see the application's log. {CANCEL_ADVICE}"
+        "The service retries the command, unless it has expired or was cancelled."
+        " The retry waits until other projects' handlers have returned, but no longer than one lease."
+        f" If the crash repeats, see the application's log. {CANCEL_ADVICE}"
     )
     return Condition(_crash_subject(attempt), "handler_died", f"{problem}: {attempt}", advice, attempt=attempt.attempt)
 
