@@ -234,6 +234,21 @@ def test_a_lost_commit_of_a_signing_key_says_how_to_check_it(
     assert [key["keyid"] for key in keys if key["state"] == "active"] == [keyid]
 
 
+def test_an_interrupted_rotation_names_its_key_file_and_how_to_check_it(
+    commands: Cli, access: Access, tmp_path: Path
+) -> None:
+    before = set(tmp_path.glob("signing/acme/*.pem"))
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("LOCK TABLE keysets IN EXCLUSIVE MODE")
+        with subprocess.Popen([POSTSEAL, "key", "rotate", "acme"], stderr=subprocess.PIPE, text=True) as process:
+            until(lambda: owner.execute(BLOCKED_BY_ME).rowcount)
+            process.send_signal(signal.SIGTERM)
+            _, errors = process.communicate(timeout=DEADLINE_S)
+    [file] = set(tmp_path.glob("signing/acme/*.pem")) - before
+    assert f"{file} is kept" in errors
+    assert "only if `postseal key list acme --signing` does not show" in errors
+
+
 def test_an_interrupted_list_of_names_says_where_it_stopped(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postseal.cli.operations._run_locally", Mock(side_effect=[None, KeyboardInterrupt]))
     ran = cli("device", "retire", "acme", "a", "b", "c")

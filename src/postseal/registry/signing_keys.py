@@ -345,17 +345,22 @@ def _new_key_file(operator: Operator, activated: str = "") -> Generator[tuple[by
     except OSError as error:
         why = f"cannot write a key to {folder / operator.tenant}: {error.strerror}. Check `signing_keys_dir`"
         raise AdminError(Reason.CONFLICT, why) from None
+    check = (
+        f"repeat the command only if `postseal key list {operator.tenant} --signing` does "
+        f"not show {activated or file.stem} as active"
+    )
+    kept = f"{file} is kept, since its key may be registered"
     try:
         yield ed25519.public_key(seed), file
     except (AdminError, TenantFenced):
         file.unlink()
         raise
     except Unavailable as error:
-        error.add_note(
-            f"The outcome is unknown: repeat the command only if `postseal key list {operator.tenant} --signing` does "
-            f"not show {activated or file.stem} as active"
-        )
-        error.add_note(f"{file} is kept, since its key may be registered")
+        error.add_note(f"The outcome is unknown: {check}")
+        error.add_note(kept)
+        raise
+    except asyncio.CancelledError:
+        operator.warnings.update([check, kept])
         raise
 
 
