@@ -80,6 +80,11 @@ class History:
         """Archive all tenants."""
         return await archive.archive(self.access, await self.open(), timedelta(days=days), "os:ada")
 
+    async def failure(self) -> str:
+        """Archive all tenants, and return the only one that has failed, with the cause."""
+        [failure] = (await self.archive()).failed
+        return failure
+
     async def violations(self) -> str:
         """Verify the database and the files."""
         report = await verify(self.access)
@@ -131,7 +136,8 @@ async def test_events_stay_while_anything_needs_them(history: History) -> None:
     assert (await history.archive()).identities == 0  # the feed
     history.execute("DELETE FROM feed_ranges")
     assert (await history.archive(days=19)).identities == 0
-    assert (await history.archive()).identities == 10  # a payload
+    totals = await history.archive()
+    assert (totals.identities, totals.kept_identities) == (10, EVENTS + 2 - 10)  # a payload
     history.execute(f"{SWEEP}; {HOLD}")
     assert await history.archive() == archive.Archived(skipped=["acme"])
     history.execute("DELETE FROM holds")
@@ -150,8 +156,7 @@ async def test_a_failed_write_or_a_late_hold_removes_nothing(history: History, m
     history.execute(SWEEP)
     before = contents(history.access)
     monkeypatch.setattr(archive, "sync_folder", fail)
-    with pytest.raises(StorageError, match="disk full"):
-        await history.archive()
+    assert "disk full" in await history.failure()
     monkeypatch.setattr(archive, "sync_folder", place_hold)
     assert (await history.archive()).skipped == ["acme"]
     history.execute("DELETE FROM holds")
@@ -187,8 +192,7 @@ async def test_a_tenants_unusable_folder_does_not_end_the_run(history: History) 
     await history.send([history.device.envelope(n) for n in (1, 2)])
     history.execute(AGE + SWEEP)
     (history.folder / "acme").touch()
-    with pytest.raises(StorageError, match=r"acme \(File exists\)"):
-        await history.archive()
+    assert re.match(r"acme \(File exists: check its folder", await history.failure())
     assert stored(history.access, history.device).sequences.keys() == {2}
     (history.folder / "acme").unlink()
     assert (await history.archive()).identities == EVENTS - 1
@@ -202,8 +206,7 @@ async def test_a_tenants_malformed_row_does_not_end_the_run(history: History) ->
     history.execute("""
         UPDATE identities SET event_identity = substr(event_identity, 1, 8) WHERE tenant = 'acme';
         UPDATE audit_events SET event_identity = substr(event_identity, 1, 8) WHERE tenant = 'acme'""")
-    with pytest.raises(StorageError, match=r"acme \(a stored value"):
-        await history.archive()
+    assert re.match(r"acme \(a stored value", await history.failure())
     assert stored(history.access, history.device).sequences.keys() == {2}
 
 
@@ -220,8 +223,7 @@ async def test_a_tenants_refused_folder_does_not_end_the_run(history: History, m
     await history.send([history.device.envelope(n) for n in (1, 2)])
     history.execute(AGE + SWEEP)
     monkeypatch.setattr(Path, "mkdir", refuse)
-    with pytest.raises(StorageError, match=r"acme \(.*Permission denied"):
-        await history.archive()
+    assert re.match(r"acme \(.*Permission denied", await history.failure())
     assert stored(history.access, history.device).sequences.keys() == {2}
 
 
@@ -508,8 +510,7 @@ async def test_a_refused_object_does_not_stop_other_tenants(history: History, s3
     history.url, history.device, s3.fault = s3.url, enrol(history.access, tenant="beta"), deny_acme
     await history.send([b"{}"])
     history.execute(AGE + SWEEP)
-    with pytest.raises(StorageError, match=r"these tenants: acme .*AccessDenied"):
-        await history.archive()
+    assert re.match(r"acme .*AccessDenied", await history.failure())
     s3.fault = lambda _request: None
     assert (await history.archive()).parts == 1
     s3.objects.delete(s3.objects.list("beta").collect()[0]["path"])
@@ -564,6 +565,7 @@ ODD_LISTING = """<ListBucketResult><Contents>
         (400, "<Error><Code>XAmzContentSHA256Mismatch</Code></Error>", "changes uploads"),
         (501, "<Error><Code>NotImplemented</Code></Error>", "If-None-Match"),
         (200, ODD_LISTING, "Rename that object"),
+        (200, "<html>Sign in</html>", "is not S3"),
     ],
 )
 async def test_a_buckets_response_is_not_reported_as_a_timeout(
@@ -573,6 +575,55 @@ async def test_a_buckets_response_is_not_reported_as_a_timeout(
     s3.fault = lambda _: Response(body, status)
     with pytest.raises(StorageError, match=advice):
         await archive.open_storage(s3.url)
+
+
+async def test_a_panic_of_the_library_is_an_ordinary_error(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive, "_check_environment", lambda: None)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://10.0.0.256:9000")
+    with pytest.raises(StorageError, match=r"the S3 client has failed\. Check the URLs"):
+        await archive.open_storage(s3.url)
+
+
+async def test_an_endless_listing_is_abandoned(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
+    bucket = await archive.open_storage(s3.url)
+    monkeypatch.setattr(archive, "LISTING_TIMEOUT_S", 0.05)
+    page = "<ListBucketResult><NextContinuationToken>same</NextContinuationToken></ListBucketResult>"
+    s3.fault = lambda _: Response(page)
+    for listing in (bucket.has_folder, bucket.list_names):
+        with pytest.raises(StorageError, match="no usable response in time"):
+            await listing("acme")
+    s3.fault = lambda _: Response("<ListBucketResult></ListBucketResult>")
+    await asyncio.to_thread(until, lambda: all(each.name != "postseal" for each in threading.enumerate()))
+
+
+async def test_only_a_killed_runs_temporary_folder_is_removed(
+    s3: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    bucket = await archive.open_storage(s3.url)
+    killed, starting = (tmp_path / f"{archive.TEMPORARY_PREFIX}{name}" for name in ("killed", "starting"))
+    async with bucket.create("acme", "slow") as slow:
+        killed.mkdir()
+        starting.mkdir()
+        for folder in (slow, killed):
+            os.utime(folder, (0, 0))
+        async with bucket.create("acme", "next"):
+            assert (slow.exists(), starting.exists(), killed.exists()) == (True, True, False)
+
+
+async def test_the_command_reports_its_totals_beside_a_failed_tenant(history: History) -> None:
+    async def run() -> subprocess.CompletedProcess[str]:
+        command = [Path(sys.executable).with_name("postseal"), "archive", "--to", history.folder, "--json"]
+        command += ["--older-than-days", "8", "--database-url", history.access.owner]
+        return await asyncio.to_thread(lambda: subprocess.run(command, capture_output=True, text=True, check=False))
+
+    ran = await run()
+    assert (ran.returncode, json.loads(ran.stdout)["keptIdentities"], "growing.md" in ran.stderr) == (0, EVENTS, True)
+    (history.folder / "acme").rename(history.folder / "away")
+    (history.folder / "acme").touch()
+    history.execute(SWEEP)
+    ran = await run()
+    assert (ran.returncode, json.loads(ran.stdout)["parts"], "acme (File exists" in ran.stderr) == (1, 0, True)
 
 
 async def test_an_object_is_never_replaced(s3: S3) -> None:
@@ -598,6 +649,8 @@ async def test_a_wrong_location_is_refused_without_its_secrets(s3: S3, monkeypat
     for name, value in (
         ("AWS_ENDPOINT_URL", "hunter2:9000"),
         ("AWS_ENDPOINT_URL", "http://127.0.0.1:99999"),
+        ("AWS_ENDPOINT_URL", "http://10.0.0.256:9000"),
+        ("AWS_ENDPOINT", "hunter2:9000"),
         ("AWS_REGION", '"eu-west-1"'),
         ("AWS_SESSION_TOKEN", "hunter2\n"),
     ):

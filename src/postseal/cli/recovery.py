@@ -21,7 +21,6 @@ from postseal.cli.output import (
     Record,
     database_errors,
     echo,
-    fail,
     output_errors,
     print_json,
     print_record,
@@ -190,8 +189,14 @@ def archive_events(
         archived = run_until_signal(archive(access, storage, age, session.account, only=tenant, grace_hours=hours))
     with output_errors("The archived parts are complete. A repeat is safe"):
         session.print(record(archived))
+    if archived.kept_identities and not archived.identities:
+        say("Old events stay in the database while they are needed. See Archiving in docs/growing.md.")
     if archived.locked:
-        fail(f"Other sessions hold locks on these tenants: {', '.join(archived.locked)}. Repeat the command later.")
+        say(f"Other sessions hold locks on these tenants: {', '.join(archived.locked)}. Repeat the command later.")
+    if archived.failed:
+        say(f"Cannot archive these tenants: {', '.join(archived.failed)}. Fix the cause, and repeat the command.")
+    if archived.locked or archived.failed:
+        raise Exit(1)
 
 
 @command(app, "verify")

@@ -17,6 +17,7 @@ import os
 import re
 import secrets
 import shutil
+import time
 from collections.abc import AsyncGenerator, Collection, Generator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -24,7 +25,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, gettempdir
 from typing import Any, LiteralString, TypeAlias
 
 from psycopg.errors import DataError, DeadlockDetected, LockNotAvailable
@@ -35,7 +36,7 @@ from postseal.database.data_dir import try_lock
 from postseal.database.migrate import migrations
 from postseal.database.pool import connect, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.delivery.push.addresses import MAX_PORT
+from postseal.delivery.push.addresses import MAX_PORT, is_valid_host
 from postseal.delivery.sweep import explain_suspension
 from postseal.errors import AdminError, ArchiveError, Reason, StorageError
 from postseal.ingest.store import LOOK_UP_ARCHIVED
@@ -61,10 +62,14 @@ PART_ROWS = 100_000
 PAGE_FINGERPRINTS = 40
 """Larger pages save little more space, and each new fingerprint rewrites its page."""
 S3_URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]*)(?P<prefix>(?:/[\w=-][\w.=-]*)*)/?", re.ASCII)
-ENDPOINT_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,5}))?(/[\w./-]*)?", re.ASCII)
+ENDPOINT_URL = re.compile(r"https?://(?P<host>[\w.-]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,5}))?(/[\w./-]*)?", re.ASCII)
 MAX_OBJECT_BYTES = 256 << 20  # A full part has about 20 MB.
 REQUEST_TIMEOUT = timedelta(minutes=2)
 MAX_RETRIES = 4
+LISTING_TIMEOUT_S = 900.0  # A faulty storage can return the same page forever.
+TEMPORARY_PREFIX = "postseal-part-"
+ABANDONED_AFTER_S = 3_600.0
+"""A younger temporary folder is never removed, because its run may not have locked it yet."""
 OBJECT_CODES = re.compile(r"AccessDenied|InvalidObjectState|KMS\.(?!Throttling)")
 """The lasting S3 errors that can affect a single object."""
 S3_ADVICE = {
@@ -149,15 +154,26 @@ class Bucket:
             )
 
     async def check(self) -> None:
-        """Require that the bucket can be listed. Otherwise a wrong bucket would look like lost parts."""
-        with self._hiding_secrets("list"):
-            await run_in_thread(lambda: next(self._store.list(chunk_size=1), None))  # pyright: ignore[reportUnknownMemberType]
+        """Require a bucket that can be listed. Otherwise a wrong bucket or endpoint would look like lost parts."""
+        await self._has_object("")
+        try:
+            absent = await run_in_thread(partial(self._download, f"absent-{secrets.token_hex(8)}"))
+        except StorageError:  # The credentials may cover only the tenants' folders.
+            return
+        if absent is not None:  # The library takes any web page for an empty listing.
+            raise StorageError(
+                f"{self.location} returns an object that does not exist, so the server is not S3. "
+                "Check AWS_ENDPOINT_URL, and any proxy or login page before the storage."
+            )
 
     async def has_folder(self, tenant: str) -> bool:
         """Whether the tenant has an object here, even one that only stands for an empty folder."""
-        with self._hiding_secrets("list", f"{tenant}/"):
-            pages = self._store.list(f"{tenant}/", chunk_size=1)  # pyright: ignore[reportUnknownMemberType]
-            return bool(await run_in_thread(lambda: next(pages, None)))
+        return await self._has_object(f"{tenant}/")
+
+    async def _has_object(self, folder: str) -> bool:
+        with self._hiding_secrets("list", folder):
+            pages = self._store.list(folder, chunk_size=1)  # pyright: ignore[reportUnknownMemberType]
+            return bool(await asyncio.wait_for(run_in_thread(lambda: next(pages, None)), LISTING_TIMEOUT_S))
 
     @asynccontextmanager
     async def create(self, tenant: str, part: str) -> AsyncGenerator[Path]:
@@ -199,7 +215,8 @@ class Bucket:
         """Return the keys below a folder, relative to it. Omits the object that some tools create for the folder."""
         with self._hiding_secrets("list", folder):
             pages = self._store.list(folder)  # pyright: ignore[reportUnknownMemberType]
-            return await run_in_thread(lambda: {each["path"][len(folder) :] for page in pages for each in page} - {""})
+            keys = run_in_thread(lambda: {each["path"][len(folder) :] for page in pages for each in page} - {""})
+            return await asyncio.wait_for(keys, LISTING_TIMEOUT_S)
 
     def _download(self, key: str) -> bytes | None:
         """Return an object, or None if it is missing. An oversized object is cut off, so that its checksum fails."""
@@ -221,6 +238,11 @@ class Bucket:
             problem = _explain(str(error))
             kind = ObjectRefused if OBJECT_CODES.match(problem) else StorageError
             raise kind(f"Cannot {action} {self.location}/{key}: {problem}") from None
+        except BaseException as error:
+            if type(error).__name__ != "PanicException":  # The library does not export this class.
+                raise
+            advice = "Check the URLs and names in the AWS_* variables."
+            raise StorageError(f"Cannot {action} {self.location}/{key}: the S3 client has failed. {advice}") from None
 
 
 def _explain(message: str) -> str:
@@ -248,7 +270,14 @@ def _explain(message: str) -> str:
 def _temporary_folder() -> Generator[str]:
     """Yield a folder for the local copy of a part. Raises StorageError, so that the part does not count as broken."""
     try:
-        with TemporaryDirectory(prefix="postseal-") as folder:
+        for leftover in Path(gettempdir()).glob(f"{TEMPORARY_PREFIX}*"):
+            with suppress(OSError):
+                if time.time() - leftover.lstat().st_mtime > ABANDONED_AFTER_S:
+                    _remove_if_abandoned(leftover)
+        with TemporaryDirectory(prefix=TEMPORARY_PREFIX) as folder, ExitStack() as stack:
+            stack.callback(os.close, lock := os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
+            with suppress(OSError):  # Without locks, other runs cannot remove the folder either.
+                try_lock(lock)
             yield folder
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.ENOENT):  # ENOENT: no temporary folder is writable.
@@ -263,9 +292,9 @@ def _check_environment() -> None:
     for name, value in os.environ.items():
         if name.startswith("AWS_") and not value.isprintable():
             raise StorageError(f"{name} contains a line break or another control character. Remove it.")
-        if name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
+        if name in ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
             url = ENDPOINT_URL.fullmatch(value)
-            if not url or int(url["port"] or 0) > MAX_PORT:
+            if not url or int(url["port"] or 0) > MAX_PORT or not is_valid_host(url["host"].removesuffix(".")):
                 raise StorageError(f"{name} is invalid. Write it as https://HOST:PORT, or unset it.")
         if name in ("AWS_REGION", "AWS_DEFAULT_REGION") and not re.fullmatch(r"[\w.:-]*", value, re.ASCII):
             raise StorageError(f"{name} is invalid. Write a name such as eu-west-1, without quotes.")
@@ -296,8 +325,10 @@ class Archived:
     identities: int = 0
     audit_events: int = 0
     size_bytes: int = 0
+    kept_identities: int = 0  # of events that are old enough, but still needed
     skipped: list[str] = field(default_factory=list[str])  # tenants that have a legal hold or are not active here
     locked: list[str] = field(default_factory=list[str])  # tenants left unfinished because of another session's lock
+    failed: list[str] = field(default_factory=list[str])  # tenants whose files cannot be written, each with the cause
 
 
 class _Protected(Exception):
@@ -325,7 +356,6 @@ async def archive(
         expected = [only, *sorted(archived - fenced)]
     await _require_earlier_parts(storage, expected)
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
-    failures: list[str] = []
     for tenant in sorted(set(tenants) - fenced):
         try:
             async with open_cell(access, tenant) as cell:
@@ -337,13 +367,12 @@ async def archive(
             totals.skipped.append(tenant)
         except (TenantLocked, LockNotAvailable, DeadlockDetected):
             totals.locked.append(tenant)
-        except (OSError, ArchiveError, ObjectRefused) as error:  # Each tenant has its own folder.
-            failures.append(f"{tenant} ({getattr(error, 'strerror', None) or error})")
+        except (ArchiveError, ObjectRefused) as error:  # Each tenant has its own folder.
+            totals.failed.append(f"{tenant} ({error})")
+        except OSError as error:
+            totals.failed.append(f"{tenant} ({error.strerror or error}: check its folder and the free space)")
         except DataError as error:
-            failures.append(f"{tenant} (a stored value caused {describe_error(error)}: see PostgreSQL's log)")
-    if failures:
-        problem = f"Cannot write the archive files of these tenants: {', '.join(failures)}."
-        raise StorageError(f"{problem} Check the free space and their folders, then repeat the command.")
+            totals.failed.append(f"{tenant} (a stored value caused {describe_error(error)}: see PostgreSQL's log)")
     return totals
 
 
@@ -416,7 +445,8 @@ WITH events AS MATERIALIZED (
     GROUP BY event_identity HAVING count(stream) = 1 AND count(id) = 1
 )
 SELECT array_agg(stream ORDER BY stream, sequence)::text, array_agg(sequence ORDER BY stream, sequence)::text,
-       nullif(array_agg(id) || ARRAY(SELECT id FROM events WHERE NOT is_acceptance), '{}')::text
+       nullif(array_agg(id) || ARRAY(SELECT id FROM events WHERE NOT is_acceptance), '{}')::text,
+       (SELECT count(*) FROM events WHERE is_acceptance) - count(*)
 FROM pairs
 """
 
@@ -492,10 +522,11 @@ async def _archive_tenant(cell: Cell, storage: Storage, before: datetime, accoun
     [[all_streams, limits]] = await cell.query(LIMITS)
     after = 0
     while through := (await cell.query(NEXT_WINDOW, after=after, before=before, rows=PART_ROWS))[0][0]:
-        [[streams, sequences, ids]] = await cell.query(
+        [[streams, sequences, ids, kept]] = await cell.query(
             CHOOSE, after=after, through=through, before=before, streams=all_streams, limits=limits
         )
         after = through
+        totals.kept_identities += kept
         if ids is None:
             continue
         manifest = await _move_part(cell, storage, {"streams": streams, "sequences": sequences, "ids": ids}, account)

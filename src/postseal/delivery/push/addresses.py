@@ -132,7 +132,7 @@ def check_url(url: str, *, allow_http: bool) -> None:
     if "@" in authority:
         raise ValueError("The URL must not contain credentials (user@).")
     match = _AUTHORITY.fullmatch(authority)
-    if not match or not _is_valid_host(match[1]):
+    if not match or not is_valid_host(match[1]):
         raise ValueError("The URL's host must be a DNS name, a dotted-decimal IPv4 address or an IPv6 address.")
     if match[2] and not 1 <= int(match[2]) <= MAX_PORT:
         raise ValueError(f"The URL's port must be between 1 and {MAX_PORT}.")
@@ -155,7 +155,8 @@ def is_address(host: str) -> bool:
     return ":" in host or _NUMERIC_HOST.fullmatch(host) is not None
 
 
-def _is_valid_host(host: str) -> bool:
+def is_valid_host(host: str) -> bool:
+    """Whether the host is a DNS name, or an IP address in its standard notation."""
     if not is_address(host):
         return len(host) <= MAX_HOST_CHARACTERS and all(map(_LABEL.fullmatch, host.split(".")))
     try:
