@@ -22,7 +22,7 @@ from uuid import uuid4
 
 import msgspec
 import pytest
-from nats.aio.client import Client
+from nats.aio.client import Client, ServerVersion
 from nats.aio.msg import Msg
 from nats.errors import Error
 from nats.js.errors import NotFoundError
@@ -627,6 +627,13 @@ async def test_sender_reports_failures_that_a_smaller_batch_may_avoid(broker: Br
         sender._timeout_s = 0.1
         failed = await sender.send(push("silent"))
         assert (failed.code, failed.ours) == (Code.SEND_TIMEOUT, True)
+
+
+@pytest.mark.parametrize(("version", "warnings"), [("2.9.10", 1), ("2.10.25", 0), ("2.11.0-beta", 0), ("custom", 0)])
+def test_consumer_warns_of_a_broker_that_a_publisher_can_crash(version: str, warnings: int):
+    with capture_logs() as logged:
+        inbound._warn_of_old_broker(Mock(connected_server_version=ServerVersion(version)))
+    assert [line["event"] for line in logged] == ["nats_outdated"] * warnings
 
 
 async def test_sender_logs_a_missing_stream_once_for_each_tenant(broker: Broker):

@@ -61,6 +61,8 @@ MAX_ATTEMPTS = 5
 ACK_WAIT_S = 10.0
 RETRY_S = 2.0
 CHECK_EVERY_S = 2.0
+SAFE_BROKER_VERSION = (2, 10, 25)
+"""The oldest version that is known to survive a header without a value. Version 2.9.10 crashes."""
 
 _log = structlog.get_logger("postseal.nats")
 
@@ -123,6 +125,7 @@ class NatsConsumer:
                 if isinstance(client.last_error, broker.Denied) and client.last_error is not earlier_error:
                     self._log_failure(client.last_error)  # Keep consuming: it may concern only one tenant's verdicts.
                 elif not self._is_connected:
+                    _warn_of_old_broker(client)
                     _log.info("nats_connected")
                     self._is_connected = True
         finally:
@@ -254,3 +257,10 @@ async def ensure_consumer(client: "Client") -> None:
         max_deliver=MAX_ATTEMPTS,
         max_ack_pending=-1,  # One tenant could use up any limit.
     )
+
+
+def _warn_of_old_broker(client: "Client") -> None:
+    with suppress(ValueError):  # A custom build may have any version string.
+        version = client.connected_server_version
+        if (version.major, version.minor, version.patch) < SAFE_BROKER_VERSION:
+            _log.warning("nats_outdated", why="one malformed message from a device may crash this broker: upgrade it")
