@@ -49,6 +49,18 @@ def test_a_command_imports_only_what_it_needs(line: str, unneeded: set[str]) -> 
     assert set(output.splitlines()[-1].split()) & {"typer", *unneeded} == {"typer"}
 
 
+def test_ctrl_c_during_the_definition_of_a_class_prints_no_traceback() -> None:
+    script = """
+import dataclasses, signal
+from postseal.cli import main
+signal.signal(signal.SIGINT, signal.default_int_handler)
+dataclasses.Field.__set_name__ = lambda *_: signal.raise_signal(signal.SIGINT)
+main()"""
+    command = [sys.executable, "-c", script, "device", "status"]
+    done = subprocess.run(command, input=b"", capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (128 + signal.SIGINT, b"")
+
+
 def test_a_child_of_the_supervisor_does_not_import_rich() -> None:
     command = [sys.executable, "-c", f"import sys; {CHILD_PROGRAM}; print(*sys.modules)", "0", "3"]
     output = subprocess.check_output(command, input="", text=True, timeout=DEADLINE_S)
