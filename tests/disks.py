@@ -103,6 +103,7 @@ int posix_fallocate64(int file, off64_t at, off64_t n) {
 int statvfs64(const char *path, struct statvfs64 *disk) {
     if (REAL(statvfs64)(path, disk)) return -1;
     disk->f_blocks += 1 << 24, disk->f_bfree += 1 << 24, disk->f_bavail += 1 << 24;
+    disk->f_files += 1 << 24, disk->f_ffree += 1 << 24, disk->f_favail += 1 << 24;
     return 0;
 }
 """

@@ -2,12 +2,14 @@
 
 import logging
 import os
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from subprocess import PIPE
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import keyring
 import pytest
@@ -572,3 +574,29 @@ def test_an_installed_library_that_cannot_load_is_not_called_missing(kept_home: 
     monkeypatch.setattr("postseal.device.keys.import_module", Mock(side_effect=missing))
     with pytest.raises(HomeUnusable, match=r"configparser.*owner can read"):
         Device(kept_home)
+
+
+def test_an_init_names_the_keyring_that_a_killed_attempt_has_chosen(
+    plane: Plane, ring: PlaintextKeyring, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
+    home, code = Home(tmp_path / "home"), plane.invite("sensor")
+    with patch.object(ring, "set_password", side_effect=SystemExit), pytest.raises(SystemExit):
+        init(plane, home, code, uses_keyring=True)
+    assert "To use files" not in capsys.readouterr().err
+    init(plane, home, code, uses_keyring=False)
+    assert f"To use files instead, delete {home.keyring}" in capsys.readouterr().err
+
+
+def test_the_status_names_an_enrolment_that_pauses_the_uploads(kept_home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: while `init` waited for an unlock dialog, the status showed no problem for five minutes."""
+    program = "import sys; from postseal.device.storage.home import Home\n"
+    program += "with Home(sys.argv[1]).pause_syncing(): print(flush=True); sys.stdin.read()"
+    with subprocess.Popen([sys.executable, "-c", program, kept_home], stdin=PIPE, stdout=PIPE) as enrolling:
+        assert enrolling.stdout
+        enrolling.stdout.readline()
+        monkeypatch.setattr("postseal.device.storage.home.PAUSE_NOTICE_S", 3_600)
+        assert Device.inspect(kept_home).conditions == []
+        monkeypatch.setattr("postseal.device.storage.home.PAUSE_NOTICE_S", -1)
+        [pause] = Device.inspect(kept_home).conditions
+        assert (pause.code, f"process {enrolling.pid} " in pause.text) == ("reconfiguring", True)
+    assert Device.inspect(kept_home).conditions == []

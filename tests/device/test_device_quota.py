@@ -3,6 +3,7 @@
 import errno
 import os
 import resource
+import sqlite3
 import subprocess
 import sys
 import threading
@@ -17,7 +18,9 @@ import pytest
 from plane import Opened, Plane, run_program, send
 
 from disks import in_own_namespace, mounted, with_failing_calls, with_quota
-from postseal.device import Device, system
+from postseal.device import Device, HomeUnusable, system
+from postseal.device.storage.database import translate_errors
+from postseal.device.storage.files import translate_disk_errors
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
 
@@ -50,7 +53,7 @@ def limited(plane: Plane, tmp_path: Path, request: pytest.FixtureRequest) -> Ite
     is_quota = request.param == "quota"
     limit_files = partial(resource.setrlimit, resource.RLIMIT_FSIZE, (LIMIT_MIB << 20, LIMIT_MIB << 20))
     options = {"env": with_quota()} if is_quota else {"preexec_fn": limit_files}
-    with mounted(tmp_path / "disk", LIMIT_MIB if is_quota else 256) as disk:
+    with mounted(tmp_path / "disk", LIMIT_MIB if is_quota else 256, inodes=200) as disk:
         plane.enrol(disk / "home", "sensor")
         plane.operate(put_kind, NewKind(infer_schema([{"kind": "acme.log", "text": "x" * 50_000}])))
         yield lambda code: run_program(disk / "home", PRELUDE + code, 0, **options)
@@ -100,6 +103,26 @@ os.unlink(f"{home}/../log")
 print(send_large(5), device.sync().acknowledged, device.status().conditions)"""
         *problems, afterwards = limited(code).splitlines()
         assert (set(problems), afterwards) == ({"disk_full True"}, "None 10 []")
+
+
+@pytest.mark.parametrize("limited", ["quota"], indirect=True)
+def test_pending_events_leave_if_a_quota_allows_no_new_file(plane: Plane, limited: Run | None, tmp_path: Path):
+    """Regression: an exhausted quota of Btrfs refuses even SQLite's empty WAL, and the outbox became unreadable."""
+    if limited:
+        limited("send_large(5)")
+        for number in range(os.statvfs(tmp_path / "disk").f_favail):
+            (tmp_path / "disk" / str(number)).touch()
+        limited("try: device.sync()\nexcept DeviceError: pass")
+        assert plane.cursor("sensor") == (5, 5)
+
+
+def test_a_home_that_cannot_be_used_gets_the_advice_for_its_disk(tmp_path: Path):
+    unmappable = sqlite3.OperationalError("disk I/O error")
+    unmappable.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMMAP
+    with pytest.raises(HomeUnusable, match="supports a shared mmap"), translate_errors(tmp_path):
+        raise unmappable
+    with pytest.raises(HomeUnusable, match="Mount it again"), translate_disk_errors(tmp_path):
+        raise OSError(errno.ENOTCONN, "Transport endpoint is not connected")
 
 
 def test_a_full_disk_is_not_blamed_on_a_file_size_limit(device: Device, monkeypatch: pytest.MonkeyPatch):

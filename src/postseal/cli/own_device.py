@@ -337,6 +337,22 @@ def _confirm_replacement(home: Home, old: Identity, url: str, tenant: str, devic
         fail(f"{problem} To change this home to {becomes}, add --yes.")
 
 
+def _choose_key_store(home: Home, *, wants_keyring: bool, is_enrolled: bool, is_repeat: bool) -> bool:
+    """Apply --keyring, and return whether the home has just been switched to the keyring."""
+    if exists(home.keyring):
+        if not (wants_keyring or is_enrolled):  # A killed attempt may have left the file.
+            say(f"this home keeps its keys in the system's keyring. To use files instead, delete {home.keyring}")
+    elif wants_keyring and not is_enrolled:
+        os.close(open_private(home.keyring))
+        return True
+    elif wants_keyring:
+        refusal = DeviceError("the keys of this device are in files", "Choose another --home to use the keyring.")
+        if not is_repeat:
+            raise refusal
+        say(str(refusal))
+    return False
+
+
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
     """Return whether this is a boot script's repeat: a fleet code that has changed nothing, without --restored."""
     keys = KeyStore(home)  # Open it before --keyring takes effect, so that a missing library cannot stop the undo.
@@ -357,14 +373,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         _confirm_replacement(home, old, is_restored=args.restored, **target)
     home.create()
     is_repeat = old is not None and is_fleet_code and not args.restored
-    if enables_keyring := args.keyring and not exists(home.keyring):
-        refusal = DeviceError("the keys of this device are in files", "Choose another --home to use the keyring.")
-        if not old:
-            os.close(open_private(home.keyring))
-        elif is_repeat:
-            say(str(refusal))
-        else:
-            raise refusal
+    enables_keyring = _choose_key_store(home, wants_keyring=args.keyring, is_enrolled=bool(old), is_repeat=is_repeat)
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
     except (DeviceError, KeyboardInterrupt) as error:  # A keyring may wait for a password.

@@ -611,6 +611,8 @@ def refuses_new_files(folder: Path) -> bool:
     try:
         if disk_bytes(folder)[1] < NEARLY_FULL_BYTES:
             tempfile.NamedTemporaryFile(dir=folder).close()  # XFS needs less room for a file without a name.
+        elif find_write_errno(folder) in NO_SPACE:  # The free space does not show a quota.
+            return True
     except OSError as error:
         return error.errno in NO_SPACE
     return lacks_inodes(folder)

@@ -301,6 +301,9 @@ def translate_errors(file: Path) -> Generator[None]:
         primary = result_code(error) & 0xFF
         if is_full(file, result_code(error)):
             raise disk_full(file) from None
+        if result_code(error) == sqlite3.SQLITE_IOERR_SHMMAP:
+            advice = "Put the device's home on a file system that supports a shared mmap, or free some memory."
+            raise HomeUnusable(f"the index of {file} cannot be mapped into memory", advice) from None
         if primary not in MESSAGES:
             raise  # A bug in postseal.
         raise database_error(file, primary) from None

@@ -36,6 +36,7 @@ DISK_ADVICE: Final = {
     errno.EPERM: OWNER_ADVICE,
     errno.EIO: "Check this disk: see `dmesg`.",
     errno.ENOENT: "Check that the disk with the device's home is mounted. If the home is lost, enrol again.",
+    **dict.fromkeys((errno.ENOTCONN, errno.ESTALE), "This disk has lost its daemon or server. Mount it again."),
     errno.ENOLCK: "Put the device's home on a local file system that supports locks.",
     errno.EMFILE: "Close files in this process, or raise its limit: `ulimit -n`.",
 }

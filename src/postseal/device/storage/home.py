@@ -31,6 +31,7 @@ LOCK_POLL_S: Final = 0.1
 LOCK_TIMEOUT_S: Final = 30.0
 GIVE_WAY_S: Final = 5 * LOCK_POLL_S  # Long enough for a waiting process to take a free lock.
 STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no activity, probably hangs.
+PAUSE_NOTICE_S: Final = 10.0  # The status shows an enrolment or a recovery that pauses the uploads for longer.
 
 Activity = Literal["syncing", "receiving", "renewing", "reconfiguring"]
 
@@ -127,6 +128,7 @@ class Home:
                 self.make_private()
             if sys.platform != "win32" and self._find_unwanted_modes():
                 advice = f"Run `chmod 700` on it, or choose a separate folder such as {self.root / 'device'}."
+                advice += " If the mode does not change, choose a disk that is mounted with Unix permissions."
                 if self.root.stat().st_uid != os.geteuid() and exists(self.database):
                     advice = OWNER_ADVICE  # Another folder would abandon the pending events.
                 raise HomeUnusable(f"other users can access {self.root}", advice)
@@ -245,9 +247,19 @@ class Home:
             if lock.is_held() and (error := self._explain_holder(lock, activity, may_hang=may_hang)):
                 yield Condition(subject, error.code, f"{subject}: {error.problem}", error.advice)
                 named.add(lock.holder_pid)
+            elif activity == "syncing":
+                yield from self._find_pause()
         if (pid := system.find_suspended_in_transaction(self.database)) not in named:
             text = f"database: process {pid} was suspended while it used {self.database}"
             yield Condition("database", "stuck", text, f"Resume it with `kill -CONT {pid}`, or end it.")
+
+    def _find_pause(self) -> Generator["Condition"]:
+        """Describe a process that has been in `pause_syncing` for a while."""
+        lock = FileLock(self.root / "reconfiguring")
+        if lock.is_held() and lock.holder_pid and time.monotonic() - lock.held_since_s > PAUSE_NOTICE_S:
+            problem = f"sending: uploads wait until process {lock.holder_pid} has enrolled or recovered this device"
+            advice = "See its output. It may wait for the service, or for the unlock dialog of the system's keyring."
+            yield Condition("sending", "reconfiguring", problem, advice)
 
     def _explain_holder(self, lock: "FileLock", activity: str, *, may_hang: bool) -> Unreachable | None:
         if system.is_suspended(pid := lock.holder_pid):
