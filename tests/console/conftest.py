@@ -49,7 +49,7 @@ def tab(site: ConsoleSite) -> Iterator[tuple[Page, list[str]]]:
         browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
         page, errors = browser.new_page(base_url=site.url.replace("127.0.0.1", PRIVATE_HOST)), list[str]()
         page.set_default_timeout(WAIT_LIMIT_S * 1000)
-        page.add_init_script(f"localStorage.paused = 'yes'; localStorage.host = '{PRIVATE_HOST}'")
+        page.add_init_script(f"sessionStorage.paused = 'yes'; localStorage.host = '{PRIVATE_HOST}'")
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))
         yield page, errors

@@ -314,6 +314,47 @@ def test_the_second_half_of_a_double_click_confirms_nothing(page: Page, tenant: 
     assert tenant.changes() == ["destination.disable"]
 
 
+def test_the_second_half_of_a_double_click_does_not_reach_the_page(page: Page, tenant: Tenant):
+    """Regression: it opened the row behind the dialog, which then looked like the result of the action."""
+    page.goto(tenant.base + "destinations")
+    open_form(page, "New destination").get_by_role("link", name="Back").click()
+    page.evaluate("""() => addEventListener('click', (event) => { window.reached = true; event.preventDefault(); })""")
+    for behind in ("tbody td:nth-child(2)", "tbody a"):
+        page.locator(behind).first.dispatch_event("click", {"detail": 2})
+    assert (page.evaluate("window.reached"), page.url.endswith("destinations")) == (None, True)
+
+
+def test_a_pause_applies_only_to_its_tab(page: Page, tenant: Tenant):
+    """Regression: the other tabs stopped too, but still showed that they were live."""
+    page.goto(tenant.base + "events")
+    page.get_by_role("button", name="Live").click()
+    with page.expect_popup() as popup:
+        page.evaluate("void open(location.href)")
+    other = popup.value
+    other.get_by_role("button", name="Live").click()
+    expect(other.get_by_role("button", name="Live")).to_have_attribute("aria-pressed", "false")
+    other.close()
+    page.locator("main h1").evaluate("(heading) => heading.id = 'before'")
+    page.wait_for_selector("#before", state="detached")
+
+
+def test_a_refresh_keeps_the_scroll_position(page: Page, tenant: Tenant):
+    page.set_viewport_size(PHONE)
+    page.goto(tenant.base + "deliveries")
+    tabs = page.locator(".tabs")
+    offset = tabs.evaluate("(tabs) => { tabs.id = 'before'; tabs.scrollLeft = 999; return tabs.scrollLeft; }")
+    page.get_by_role("button", name="Live").click()
+    page.wait_for_selector("#before", state="detached")
+    assert tabs.evaluate("(tabs) => tabs.scrollLeft") == offset > 0
+
+
+def test_a_long_name_does_not_hide_the_other_columns(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "devices")
+    name = page.locator("tbody .name").first
+    name.evaluate("(name) => name.textContent = 'w'.repeat(63)")
+    assert name.evaluate("(name) => name.offsetWidth") < 400
+
+
 def test_a_form_keeps_its_input_after_the_session_has_ended(page: Page, tenant: Tenant):
     page.goto(tenant.base + "destinations/orders")
     dialog = open_form(page, "Disable")

@@ -13,6 +13,7 @@ let hasChanged = false;
 let pendingForms = 0;
 let latestRefresh = 0;
 let isForcePending = false;
+let wasClickInDialog = false;
 
 // Leaving would discard a dialog's input, or a secret that is shown or on its way.
 function mayLeave() {
@@ -99,6 +100,13 @@ function isInUse() {
   return Boolean(used) || dialog.open || !getSelection().isCollapsed;
 }
 
+function replaceRegion(region, fresh) {
+  const scrollers = (root) => [root, ...root.querySelectorAll(".scroll, .tabs")];
+  const offsets = scrollers(region).map((each) => each.scrollLeft);
+  region.replaceWith(fresh);
+  scrollers(fresh).forEach((each, index) => (each.scrollLeft = offsets[index] ?? 0));
+}
+
 async function refresh({ force }) {
   const number = ++latestRefresh;
   force = isForcePending ||= force; // A poll can supersede the refresh that follows a change.
@@ -112,14 +120,14 @@ async function refresh({ force }) {
   $("#stale").hidden = isCurrent || mustReload;
   $("#stale p").textContent = (page && $(".panel .notice strong", page)?.textContent) ?? NO_RESPONSE;
   const isHeldBack = !force && isInUse();
-  if (liveButton) liveButton.textContent = isHeldBack && !localStorage.paused ? "Waiting" : "Live";
-  if (isCurrent && !isHeldBack) regions.forEach((region, index) => region.replaceWith(fresh[index]));
+  if (liveButton) liveButton.textContent = isHeldBack && !sessionStorage.paused ? "Waiting" : "Live";
+  if (isCurrent && !isHeldBack) regions.forEach((region, index) => replaceRegion(region, fresh[index]));
   // The change may have deleted the object that this page shows.
   if (mustReload && mayLeave()) location.assign($(".parent")?.href ?? location.href);
 }
 
 async function keepCurrent() {
-  if (!localStorage.paused && !document.hidden && !dialog.open) await refresh({ force: false });
+  if (!sessionStorage.paused && !document.hidden && !dialog.open) await refresh({ force: false });
   setTimeout(keepCurrent, REFRESH_MS);
 }
 
@@ -127,11 +135,23 @@ function closeMenu() {
   $(".menu[open]")?.removeAttribute("open");
 }
 
+// A pause applies to one tab, because another tab may be watching an incident.
 function setPaused(isPaused) {
-  localStorage.paused = isPaused ? "yes" : "";
+  sessionStorage.paused = isPaused ? "yes" : "";
   liveButton.ariaPressed = String(!isPaused);
   liveButton.textContent = "Live";
 }
+
+// If the first half of a double click closes the dialog, the second half must not reach the page behind it.
+document.addEventListener("click", (event) => {
+  const isInDialog = Boolean(event.target.closest("dialog"));
+  if (event.detail <= 1) {
+    wasClickInDialog = isInDialog;
+  } else if (wasClickInDialog && !isInDialog) {
+    event.preventDefault();
+    event.stopImmediatePropagation();
+  }
+});
 
 document.addEventListener("click", (event) => {
   if (!event.target.closest(".menu summary")) closeMenu();
@@ -148,8 +168,8 @@ document.addEventListener("click", (event) => {
   } else if (target.matches("[data-copy]")) {
     navigator.clipboard.writeText(target.previousElementSibling.textContent).then(() => (target.textContent = "Copied"));
   } else if (target === liveButton) {
-    setPaused(!localStorage.paused);
-    if (!localStorage.paused) refresh({ force: false });
+    setPaused(!sessionStorage.paused);
+    if (!sessionStorage.paused) refresh({ force: false });
   }
 });
 
@@ -198,7 +218,7 @@ dialog?.addEventListener("close", () => {
 
 if (liveButton) {
   liveButton.hidden = false;
-  setPaused(Boolean(localStorage.paused));
+  setPaused(Boolean(sessionStorage.paused));
   setTimeout(keepCurrent, REFRESH_MS);
 }
 
