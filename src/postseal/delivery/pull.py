@@ -176,7 +176,7 @@ class ClaimRepeated(Refused):
     """The number of a claim is not above `highest`, the highest number seen so far."""
 
     def __init__(self, highest: int) -> None:
-        super().__init__(Reason.CLAIM_REPEATED, "number must be higher than in all earlier claims of the device")
+        super().__init__(Reason.CLAIM_REPEATED, "number must be higher than in all earlier claims with this key")
         self.highest = highest
 
 

@@ -454,14 +454,17 @@ def _describe_enqueued(enqueued: Enqueued, status: int | UnsetType = UNSET) -> E
 
 
 class Claim(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """A request for deliveries. To prevent replays, `number` must be higher than in the device's earlier claims."""
+    """A request for deliveries. To prevent replays, `number` must be higher than in the key's earlier claims."""
 
     number: Sequence
     limit: Annotated[int, Meta(ge=1, le=MAX_CLAIMED)] = MAX_CLAIMED
     wait: WaitSeconds = 0
     skip: Annotated[tuple[Id, ...], Meta(description="Projects from which nothing is claimed.")] = ()
     only: Annotated[tuple[Id, ...], Meta(description="Skip all other projects.")] | UnsetType = UNSET
-    token: Annotated[Uuid, Meta(description="A random token. Reusing it returns the same leases.")] | UnsetType = UNSET
+    token: (
+        Annotated[Uuid, Meta(description="A random token. With the same number, it returns the same leases.")]
+        | UnsetType
+    ) = UNSET
     renew: Annotated[bool, Meta(description="Renew the leases with this token, and claim nothing.")] = False
     release: Annotated[bool, Meta(description="Release the leases with this token, and claim nothing.")] = False
     max_bytes: Annotated[int, Meta(ge=1, le=MAX_INTEGER, description="Stop at this many payload bytes.")] = MAX_INTEGER
