@@ -375,6 +375,12 @@ def test_the_size_of_a_result_is_checked_before_its_content() -> None:
         validate_event(parse_payload(msgspec.json.encode(sample() | {"data": result})))
 
 
+def test_the_refusal_of_a_result_names_the_rule_that_its_value_breaks() -> None:
+    result = CommandResult(command=uuid4(), status="succeeded", value={"größe": 1})
+    with pytest.raises(Refused, match="a member name is not ASCII text"):
+        validate_event(parse_payload(msgspec.json.encode(sample() | {"data": result})))
+
+
 def test_only_the_last_of_repeated_results_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: each repeat was put into canonical form, even before the signature was verified."""
     monkeypatch.setattr("postseal.wire.payload.encode_value", encode_value := Mock())

@@ -442,7 +442,8 @@ def _check_result(data: Data) -> None:
     try:
         encode_value(data.value)
     except ValueError as error:
-        raise ValueError(f"{error} - at `$.data`") from None
+        rule = str(error) if str(error).startswith("expected ") else f"expected a canonical value, but {error}"
+        raise ValueError(f"{rule} - at `$.data`") from None
 
 
 def _require_schema(opened: Payload | CustomPayload, kinds: Kinds, *, if_unknown: Reason) -> None:
