@@ -527,6 +527,15 @@ def test_invalid_chunks_of_authenticated_caller_are_audited(site: Site, path: st
     until(lambda: site.audits(correlation_id) == [("refused", "request_invalid", None, None, False)])
 
 
+def test_trailing_whitespace_and_the_greatest_number_of_chunks_are_accepted(site: Site) -> None:
+    device = enrol(site.access, "padded")
+    body = device.envelope(1).ljust(server.MAX_CHUNKS)
+    chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body) + b"0\r\n\r\n"
+    assert (
+        site.ask(CHUNKED + f"authorization: Bearer {device.token.reveal()} \t\r\n\r\n".encode() + chunks).status == 201
+    )
+
+
 def test_invalid_chunks_that_arrive_with_the_headers_are_audited(site: Site) -> None:
     credential = enrol(site.access, "one-read").token.reveal()
     answer = site.ask(CHUNKED + f"authorization: Bearer {credential}\r\n\r\nzz\r\n".encode())

@@ -416,10 +416,10 @@ class _Framing:
         self.has_head, self._overhead_bytes = True, len(head)  # From here on, the handler reports errors.
 
     def _start_chunk(self, line: bytes) -> None:
-        self._chunks += 1
+        size = int(line.partition(b";")[0], 16)
+        self._chunks += size > 0
         if self._chunks > MAX_CHUNKS:
             raise InvalidRequest(f"The body has more than {MAX_CHUNKS} chunks. Send larger chunks.")
-        size = int(line.partition(b";")[0], 16)
         self._overhead_bytes += max(0, len(line) - len(b"ffffffff"))
         self._data_bytes, self._is_last_part = size + len(b"\r\n"), size == 0
 
