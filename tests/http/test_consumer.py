@@ -532,6 +532,12 @@ def test_a_command_with_a_number_that_json_lacks_is_refused(number: str):
         commands.send("a", "valve.set", {"encoded": msgspec.Raw(b"1"), "limits": [float(number)]})
 
 
+def test_a_lone_surrogate_in_a_command_gets_advice() -> None:
+    commands = Commands("http://127.0.0.1:1", "credential", "apollo", retry_for_s=0)
+    with commands, pytest.raises(ValueError, match="Replace that character"):
+        commands.send("d1", "acme.note", {"text": "\ud800"})
+
+
 def test_a_url_with_the_api_version_is_explained(project: Project):
     feed = Feed(f"http://127.0.0.1:{project.site.port}/v1/", project.consumer, project="apollo", retry_for_s=0)
     with feed, pytest.raises(Unavailable, match="adds /v1 itself"):

@@ -330,6 +330,8 @@ class Commands:
             body = _encode(document)
         except TypeError as error:
             raise ValueError(f"The command's data must be JSON: {error}. Convert the value first.") from None
+        except UnicodeEncodeError:
+            raise ValueError("The command's data has text with a lone surrogate. Replace that character.") from None
         if b"null" in body:  # msgspec also writes null for NaN and infinity.
             try:
                 json.dumps(to_builtins(document["data"], enc_hook=repr), allow_nan=False)
