@@ -51,6 +51,11 @@ def test_infer_merges_examples_and_names_what_it_cannot_describe(cli: Cli):
     assert "expected a JSON object" in cli("kind", "infer", "[]").why
 
 
+def test_infer_lowers_the_bounds_of_nested_arrays(cli: Cli):
+    schema = json.loads(cli("kind", "infer", '{"sites":[{"racks":[{"hosts":[{"id":1,"name":"x"}]}]}]}').text)
+    assert schema["properties"]["sites"]["maxItems"] == 10
+
+
 @pytest.mark.parametrize("number", [1e20, 10**20, -(2**53)])
 def test_infer_takes_a_large_whole_number_for_a_double(cli: Cli, number: float):
     """The feed shows the double 1e20 without an exponent, and an integer schema would refuse it."""

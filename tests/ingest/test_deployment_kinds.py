@@ -3,17 +3,19 @@
 import asyncio
 import gc
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from fleet import Device, as_owner, enrol, local_operator, stored
 from postseal.database.access import Access
 from postseal.errors import AdminError, Outcome, Reason, Receipt, Refusal, StartupError
-from postseal.registry.kind_schemas import infer_schema
+from postseal.registry.kind_schemas import infer_schema, kinds_of
 from postseal.registry.kinds import KindName, NewKind, TenantKinds, put_kind, remove_kind
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -84,6 +86,35 @@ async def test_a_running_service_follows_changes_of_a_tenants_kind(access: Acces
         assert await send(device, 2) == "kind_unknown"
 
 
+async def test_a_widened_kind_applies_at_once(access: Access, device: Device):
+    """Regression: a retry right after `kind put` met the cached schema, and the events stayed rejected."""
+    longer = GOOD | {"note": "x" * 10}
+    async with running_service(Settings(), access) as service:
+        kinds = service.inbox._tenant_kinds = TenantKinds(lambda: 0.0)
+        operator = local_operator(service.admin, device.tenant)
+
+        async def send(*data: dict[str, str]) -> list[str]:
+            lines = [device.envelope(number, data=each) for number, each in enumerate(data, 1)]
+            verdicts = await service.inbox.receive_batch(device.inbound(b"\n".join(lines)))
+            assert isinstance(verdicts, list)
+            return [each.outcome if isinstance(each, Receipt) else each.reason for each in verdicts]
+
+        await put_kind(operator, NewKind(SCHEMA))
+        with patch.object(kinds, "read", wraps=kinds.read) as read:
+            assert [await send(longer, longer, longer) for _ in range(2)] == [["payload_invalid"] * 3] * 2
+            assert read.call_count == 2  # One query for each request.
+        await put_kind(operator, NewKind(infer_schema([longer])))
+        assert await send(longer) == ["accepted"]
+
+
+def test_a_slow_schema_in_a_file_causes_a_warning(tmp_path: Path):
+    numbers = {"type": "array", "maxItems": 15, "uniqueItems": True, "items": {"type": "number"}}
+    with capture_logs() as logged:
+        kinds_of(kinds_dir(tmp_path, SCHEMA))
+        assert kinds_of(kinds_dir(tmp_path, SCHEMA | {"properties": SCHEMA["properties"] | {"note": numbers}}))
+    assert [(line["event"], line["kind"]) for line in logged] == [("kind_too_slow", "acme.note")]
+
+
 @pytest.mark.parametrize("reason", [Reason.PAYLOAD_INVALID, Reason.KIND_UNKNOWN])
 async def test_a_repeat_is_a_duplicate_after_its_kind_has_changed(
     access: Access, device: Device, tmp_path: Path, reason: Reason
@@ -131,7 +162,8 @@ async def test_removed_kinds_do_not_pile_up_in_memory(access: Access, device: De
         for number in range(8):
             name = f"removed.k{number}"
             await put_kind(operator, large_kind(name))
-            assert await service.inbox._find_kind(device.inbound(b"").caller, name, set())
+            read = partial(service.inbox._tenant_kinds.read, tenant=device.tenant, names=[name])
+            assert await service.inbox._database.transact(read, tenant=device.tenant)
             await remove_kind(operator, KindName(name))
         assert sum(type(each) is Kind and each.name.startswith("removed.") for each in gc.get_objects()) <= 6
 
@@ -141,7 +173,7 @@ async def test_groups_of_large_payloads_are_bounded_in_bytes(access: Access, dev
     settings = replace(kinds_dir(tmp_path, infer_schema([data])), max_payload_bytes=262_144)
     async with running_service(settings, access) as service:
         entries = [
-            await service.inbox._check(device.inbound(b"").caller, device.envelope(n, data=data), set())
+            await service.inbox._check(device.inbound(b"").caller, device.envelope(n, data=data), {})
             for n in range(1, 18)
         ]
         await asyncio.gather(*(service.committer.commit([entry]) for entry in entries))

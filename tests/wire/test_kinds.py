@@ -13,6 +13,7 @@ from jsonschema import Draft202012Validator
 from kind_samples import DIALECT, TEXT, UUID_PATTERN, is_accepted, read, refusal, schema_with
 from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, open_payload, sample
 
+from postseal.device.sending.events import ANY_KIND, MEMBER_NAME
 from postseal.errors import Reason, Refused, StartupError
 from postseal.registry import kind_schemas
 from postseal.registry.kind_schemas import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
@@ -396,3 +397,20 @@ def test_a_schema_error_masks_a_secret(secret: str, members: str):
     with pytest.raises(kind_schemas.SchemaError, match=r"_\*\*\*") as refused:
         kind_schemas.check_tenant_schema(raw.encode())
     assert "s3cret" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("subschema", "rule"),
+    [({"anyOf": [TEXT, {"type": "boolean"}]}, "none of the branches"), ({"const": "a"}, "not the allowed value")],
+)
+def test_a_violation_names_its_rule(subschema: object, rule: str):
+    assert rule in (read(schema_with(subschema))["acme.job"].fault({"kind": "acme.job", "x": "too long a text"}) or "")
+
+
+@pytest.mark.parametrize(
+    ("name", "is_allowed"), [("/dev/sda", False), ("", False), ("x" * 65, False), ("a:b@$.-_", True)]
+)
+def test_a_device_refuses_the_member_names_that_no_schema_can_allow(name: str, is_allowed: bool):
+    """Regression: the event was stored, and could then only be dropped."""
+    assert META["$defs"]["members"]["propertyNames"]["pattern"] == f"^{MEMBER_NAME.pattern}$"
+    assert (ANY_KIND["acme.job"].fault({"kind": "acme.job", "x": [{name: 1}]}) is None) == is_allowed

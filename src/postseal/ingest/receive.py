@@ -44,7 +44,6 @@ from postseal.registry.presence import Presence
 from postseal.wire import ed25519
 from postseal.wire.envelope import Envelope, undecodable_identity, unwrap
 from postseal.wire.payload import (
-    NO_KINDS,
     RESULT_KEY_PREFIX,
     SMALL_PAYLOAD_BYTES,
     CommandResult,
@@ -128,7 +127,7 @@ class Inbox:
         self.require_writable()
         self._take_permits(inbound.caller, 1)  # 1
         await share_of(inbound.caller.tenant).begin()
-        entry = await self._check(inbound.caller, inbound.body, set())  # 1 to 4
+        entry = await self._check(inbound.caller, inbound.body, {})  # 1 to 4
         if inbound.reauthenticate:
             await inbound.reauthenticate()
         [verdict] = await self._committer.commit([entry])  # 5 to 7
@@ -149,13 +148,13 @@ class Inbox:
             self._charge_size(caller, inbound.body)
             return await self._committer.audit(_undecodable(caller, inbound.body, refused))
         entries: list[Entry] = []
-        unknown_kinds: set[str] = set()
+        read_kinds: dict[str, Kinds] = {}
         share = share_of(caller.tenant)
         slow_from_s = time.monotonic() + SLOW_BATCH_S
         await share.begin()
         try:
             for line in lines:
-                entries.append(await self._check(caller, line, unknown_kinds))  # 2 to 4
+                entries.append(await self._check(caller, line, read_kinds))  # 2 to 4
                 await share.pause_if_busy()
                 if time.monotonic() >= slow_from_s and self.limiter.remaining(caller_key(caller)) < 0:
                     break
@@ -183,7 +182,7 @@ class Inbox:
         # This precedes all other checks, because even a refusal writes an audit event.
         self._gate.require_open()
 
-    async def _check(self, caller: VerifiedIdentity, body: bytes, unknown_kinds: set[str]) -> Entry:
+    async def _check(self, caller: VerifiedIdentity, body: bytes, read_kinds: dict[str, Kinds]) -> Entry:
         """Run the role check and checks 2 to 4, and return the entry to commit."""
         self._charge_size(caller, body)
         try:
@@ -195,12 +194,12 @@ class Inbox:
         except Refused as refused:
             return _undecodable(caller, body, refused)
         if len(envelope.payload) <= SMALL_PAYLOAD_BYTES:
-            return await self._check_payload(caller, envelope, unknown_kinds, is_large=False)
+            return await self._check_payload(caller, envelope, read_kinds, is_large=False)
         async with self._large_payloads.permit(caller.tenant):
-            return await self._check_payload(caller, envelope, unknown_kinds, is_large=True)
+            return await self._check_payload(caller, envelope, read_kinds, is_large=True)
 
     async def _check_payload(
-        self, caller: VerifiedIdentity, envelope: Envelope, unknown_kinds: set[str], *, is_large: bool
+        self, caller: VerifiedIdentity, envelope: Envelope, read_kinds: dict[str, Kinds], *, is_large: bool
     ) -> Entry:
         """Check the route, key, signature and payload. The caller pays for the CPU time of a large payload."""
         run: Callable[..., Any] = partial(self._run_charged, caller) if is_large else operator.call
@@ -216,10 +215,8 @@ class Inbox:
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
             if kind := run(lambda: parsed.custom_kind):  # 4, beginning with the canonical form
-                kinds = await self._find_kind(caller, kind, unknown_kinds)
-                try:
-                    self._run_charged(caller, validate_event, parsed, kinds)  # A schema can be slow on little data.
-                except Refused as refused:  # An earlier schema may have accepted this envelope.
+                # This refusal is provisional, because an earlier schema may have accepted the envelope.
+                if refused := await self._check_kind(caller, parsed, kind, read_kinds):
                     kind_refusal = _refuse_envelope(caller, project, envelope, refused)
             elif isinstance(data := run(validate_event, parsed).data, CommandResult):
                 await self._require_own_command(caller, project, data, names.idempotency_key)
@@ -296,19 +293,34 @@ class Inbox:
             self._signers.put(scope, signer)
         return signer
 
-    async def _find_kind(self, caller: VerifiedIdentity, name: str, unknown: set[str]) -> Kinds:
-        """Look up a kind of the deployment or the tenant. `unknown` collects one request's misses, to save queries."""
-        if kind := self._kinds.get(name) or self._tenant_kinds.peek(caller.tenant, name):
-            return {name: kind}
-        if name in unknown:
-            return NO_KINDS
-        found = await self._database.transact(
-            lambda connection: self._tenant_kinds.find(connection, caller.tenant, [name]), tenant=caller.tenant
+    async def _check_kind(
+        self, caller: VerifiedIdentity, parsed: ParsedPayload, name: str, read: dict[str, Kinds]
+    ) -> Refused | None:
+        """Apply a kind of the deployment or the tenant. `read` has the kinds that this request has queried.
+
+        A cached schema never refuses by itself. It may have been widened, and a device does not retry a refused event.
+        """
+
+        def apply(kinds: Kinds) -> Refused | None:
+            try:
+                self._run_charged(caller, validate_event, parsed, kinds)  # A schema can be slow on little data.
+            except Refused as refused:
+                return refused.with_traceback(None)
+            return None
+
+        if name in self._kinds:
+            return apply(self._kinds)
+        if name in read:
+            return apply(read[name])
+        cached, refused = self._tenant_kinds.peek(caller.tenant, name), None
+        if cached and not (refused := apply({name: cached})):
+            return None
+        read[name] = await self._database.transact(
+            lambda connection: self._tenant_kinds.read(connection, caller.tenant, [name]), tenant=caller.tenant
         )
-        if not found:
-            unknown.add(name)
+        if refused or not read[name]:
             self.limiter.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
-        return found
+        return refused if cached and read[name].get(name) is cached else apply(read[name])
 
     async def _require_own_command(
         self, caller: VerifiedIdentity, project: str, result: CommandResult, key: str

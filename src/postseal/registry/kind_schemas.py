@@ -8,12 +8,14 @@ import json
 import math
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+import structlog
 from jsonschema_rs import Draft202012Validator, RegexOptions, ValidationError
 
 from postseal.errors import StartupError
@@ -52,6 +54,8 @@ META: Final[dict[str, Any]] = json.loads(read_schema("kind.meta.json"))
 
 _VIOLATIONS = {
     "enum": "is not one of the allowed values",
+    "const": "is not the allowed value",
+    "falseSchema": "matches none of the branches of anyOf, or not exactly one of oneOf",
     "pattern": "does not match the schema's pattern",
     "uniqueItems": "repeats an item",
 }
@@ -80,6 +84,10 @@ class SchemaError(Exception):
     def __init__(self, path: _Pointer, message: str) -> None:
         parts = (quote(mask_secrets(str(part)).replace("~", "~0").replace("/", "~1"), safe="$:@*") for part in path)
         super().__init__(f"{'/'.join(('#', *parts))}: {message}")
+
+
+class _TooSlow(SchemaError):
+    """Lower bounds could make the schema acceptable."""
 
 
 def kinds_of(settings: Settings) -> Kinds:
@@ -114,6 +122,11 @@ def read_kinds(files: Mapping[str, bytes]) -> Kinds:
             kinds[name] = compile_kind(name, schema)
         except SchemaError as error:
             raise StartupError(f"kind schema {file}, at {error}") from None
+        try:
+            _check_cost(schema)
+        except SchemaError as error:
+            advice = f"With this schema, one tenant's data can delay all tenants. See {error}"
+            structlog.get_logger("postseal.kinds").warning("kind_too_slow", kind=name, advice=advice)
     return kinds
 
 
@@ -265,7 +278,7 @@ def _check_cost(root: dict[str, Any]) -> None:
             size, reach_bytes = patterns.get(path) or add_pattern(schema, path)
             steps += size * min(values * (1 + reach_bytes), MAX_PAYLOAD_BYTES)
         if steps > MAX_STEPS:
-            raise SchemaError(path, "validation could take too long: set a lower maxLength or maxItems")
+            raise _TooSlow(path, "validation could take too long: set a lower maxLength or maxItems")
         for child, child_path in _children(schema, path, root.get("$defs", {})):
             count = min(values * max(schema.get("maxItems", 1), 1), MAX_PAYLOAD_BYTES // 2)
             visit(child, child_path, count, keywords | {keyword for keyword in schema if schema[keyword]})
@@ -476,13 +489,20 @@ class _Among:
 
 def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
     """Return a schema with generous bounds for the examples, named by the first one's `kind`. Raises SchemaError."""
-    schema = _infer(examples, iter(range(MAX_SUBSCHEMAS)))
-    schema["properties"]["kind"] = {"const": examples[0]["kind"]}
-    check_tenant_schema(json.dumps(schema).encode())
-    return schema
+
+    def infer(max_items: int) -> dict[str, Any]:
+        schema = _infer(examples, iter(range(MAX_SUBSCHEMAS)), max_items)
+        schema["properties"]["kind"] = {"const": examples[0]["kind"]}
+        check_tenant_schema(json.dumps(schema).encode())
+        return schema
+
+    for max_items in (100, 10):  # The bounds of nested arrays multiply.
+        with suppress(_TooSlow):
+            return infer(max_items)
+    return infer(2)
 
 
-def _infer(values: list[Any], budget: Iterator[int]) -> dict[str, Any]:
+def _infer(values: list[Any], budget: Iterator[int], max_items: int) -> dict[str, Any]:
     if next(budget, None) is None:
         raise SchemaError((), f"more than {MAX_SUBSCHEMAS} subschemas: use fewer members or less nesting")
     by_type: dict[str, list[Any]] = {}
@@ -495,11 +515,11 @@ def _infer(values: list[Any], budget: Iterator[int]) -> dict[str, Any]:
             for name, value in each.items():
                 by_name.setdefault(name, []).append(value)
         required = [name for name, found in by_name.items() if len(found) == len(objects)]
-        members = {name: _infer(found, budget) for name, found in by_name.items()}
+        members = {name: _infer(found, budget, max_items) for name, found in by_name.items()}
         branches.append({"type": "object", "additionalProperties": False, "required": required, "properties": members})
     if arrays := by_type.get("list"):
-        items = _infer([item for each in arrays for item in each], budget)
-        branches.append({"type": "array", "maxItems": max(100, 2 * max(map(len, arrays))), "items": items})
+        items = _infer([item for each in arrays for item in each], budget, max_items)
+        branches.append({"type": "array", "maxItems": max(max_items, 2 * max(map(len, arrays))), "items": items})
     if strings := by_type.get("str"):
         branches.append({"type": "string", "maxLength": max(1000, 2 * max(map(len, strings)))})
     if "float" in by_type or any(abs(each) > MAX_INTEGER for each in by_type.get("int", ())):

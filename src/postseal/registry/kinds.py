@@ -1,7 +1,7 @@
 """A tenant's own payload kinds, which operators change while the service runs.
 
-A new kind applies at once. A replaced or removed kind applies for up to CACHE_TTL_S longer. The kinds in `kinds_dir`
-belong to all tenants and take precedence.
+A new kind applies at once. A replaced or removed kind applies for up to CACHE_TTL_S longer, but ingest reads a schema
+again before it refuses an event. The kinds in `kinds_dir` belong to all tenants and take precedence.
 """
 
 import hashlib
@@ -63,13 +63,17 @@ class TenantKinds:
         wanted = {name for name in names if isinstance(name, str) and CUSTOM_KIND.fullmatch(name)}
         found = {name: kind for name in wanted if (kind := self.peek(tenant, name))}
         if missing := wanted - found.keys():
-            query = "SELECT kind, schema::text FROM kinds WHERE tenant = %s AND kind = ANY (%s)"
-            rows = await (await connection.execute(query, [tenant, list(missing)])).fetchall()
-            for name, text in rows:
-                await pause_if_busy(tenant)
-                digest = hashlib.sha256(text.encode()).digest()
-                found[name] = _compile(tenant, name, text, digest)
-                self._digests.put((tenant, name), digest)
+            found |= await self.read(connection, tenant, list(missing))
+        return found
+
+    async def read(self, connection: Connection, tenant: str, names: list[str]) -> dict[str, Kind]:
+        """Read the tenant's kinds among `names` from the database, and cache them."""
+        query, found = "SELECT kind, schema::text FROM kinds WHERE tenant = %s AND kind = ANY (%s)", dict[str, Kind]()
+        for name, text in await (await connection.execute(query, [tenant, names])).fetchall():
+            await pause_if_busy(tenant)
+            digest = hashlib.sha256(text.encode()).digest()
+            found[name] = _compile(tenant, name, text, digest)
+            self._digests.put((tenant, name), digest)
         return found
 
 

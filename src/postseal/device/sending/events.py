@@ -50,6 +50,7 @@ from postseal.wire.payload import (
 )
 
 MAX_PATH_CHARACTERS: Final = 100  # In the description of an invalid member.
+MEMBER_NAME: Final = re.compile("[A-Za-z0-9_.:@$-]{1,64}")  # As in the meta-schema of kinds.
 FIELD_NAME: Final = re.compile("[A-Za-z_][A-Za-z0-9_]{0,23}")  # An error may quote such a key. Most tokens are longer.
 RESULT_KEY: Final = re.compile(RESULT_KEY_PREFIX + "[0-9a-f]{64}")
 MAX_LEVELS: Final = 64  # The service cannot parse much deeper data, which would look like damage in transit.
@@ -105,7 +106,7 @@ class PendingEvent:
 
 
 def _find_fault(data: object) -> str | None:
-    """Report null and deep nesting. No schema allows them, so the device does not need the schema."""
+    """Report null, odd member names and deep nesting. No schema allows them, so the device does not need the schema."""
     values = [data]
     for _ in range(MAX_LEVELS):
         level, values = values, list[object]()
@@ -113,7 +114,10 @@ def _find_fault(data: object) -> str | None:
             if value is None:
                 return "$.data contains None (null): leave the member out"
             if isinstance(value, dict):
-                values.extend(cast("dict[str, object]", value).values())
+                members = cast("dict[str, object]", value)
+                if not all(map(MEMBER_NAME.fullmatch, members)):
+                    return "$.data has a key that is not 1 to 64 of A-Z a-z 0-9 _ . : @ $ -: send such a map as a list"
+                values.extend(members.values())
             elif isinstance(value, list):
                 values.extend(cast("list[object]", value))
         if not values:
