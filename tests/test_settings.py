@@ -33,3 +33,9 @@ def test_an_empty_variable_does_not_select_the_default_location(name: str):
 
 def test_an_option_overrides_an_empty_variable():
     assert load_settings({"POSTSEAL_DATA_DIR": ""}, overrides={"data_dir": "/srv"}).data_dir == "/srv"
+
+
+@pytest.mark.parametrize(("name", "value"), [("ca_file", "a\0b"), ("console_host", "\0"), ("peer_burst", 10**400)])
+def test_a_value_that_would_fail_later_is_refused(name: str, value: object):
+    with pytest.raises(StartupError, match=f"setting {name} is not valid"):
+        load_settings({}, overrides={name: value})

@@ -30,6 +30,7 @@ MAX_PORT = 65_535
 SECONDS_PER_HOUR, SECONDS_PER_DAY = 3_600, 86_400
 MAX_RETENTION_DAYS = 36_500
 MAX_ATTEMPTS = 100
+MAX_BURST = 1_000_000_000
 PATHS = {"data_dir", "roles_file", "kinds_dir", "signing_keys_dir", "deployment_key_file", "ca_file"}
 LOCATIONS = {"database_url", "data_dir", "roles_file", "signing_keys_dir", "deployment_key_file"}
 """An empty variable is an error for these settings, because a container would lose the data in the default location."""
@@ -75,9 +76,9 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         float,
         _meta("Envelopes per device, including refusals. Claims have a separate limit of this size", gt=0, le=1e6),
     ] = 500.0
-    sync_burst: Annotated[int, _meta("Burst size for `sync_permits_per_s`", ge=100)] = 5000
+    sync_burst: Annotated[int, _meta("Burst size for `sync_permits_per_s`", ge=100, le=MAX_BURST)] = 5000
     peer_permits_per_s: Annotated[float, _meta("Failed authentications per network peer", gt=0, le=1e6)] = 20.0
-    peer_burst: Annotated[int, _meta("Burst size for `peer_permits_per_s`", ge=1)] = 200
+    peer_burst: Annotated[int, _meta("Burst size for `peer_permits_per_s`", ge=1, le=MAX_BURST)] = 200
     receive_deadline_s: Annotated[float, _meta("Time limit for receiving a whole request", gt=0, le=600)] = 15.0
     max_pending_body_bytes: Annotated[
         int, _meta("Memory for request bodies, once for authenticated callers and once for all others", ge=1 << 20)
@@ -203,6 +204,8 @@ def load_settings(
         if values.get(name) == "":  # An unset shell variable must not select another database, folder or address.
             advice = f"give it a value, or remove the empty option, line or variable POSTSEAL_{name.upper()}"
             raise StartupError(f"setting {name} is empty: {advice}")
+        if isinstance(value := values.get(name), str) and "\0" in value:
+            raise StartupError(f"setting {name} is not valid: remove its NUL character")
     values |= {name: _expand_home(name, values[name]) for name in PATHS & values.keys()}
     try:
         return msgspec.convert(values, Settings, strict=False)
