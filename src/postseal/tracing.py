@@ -14,6 +14,7 @@ import secrets
 import threading
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from postseal.client_tls import create_client_context
@@ -141,6 +142,9 @@ def _warn(problem: str) -> None:
     logging.getLogger("postseal.tracing").warning("%s: %s", _NO_TRACES, problem)
 
 
+_warn_once = cache(_warn)
+
+
 def _otlp_variable(name: str) -> str:
     return os.environ.get(f"OTEL_EXPORTER_OTLP_TRACES_{name}") or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}", "")
 
@@ -186,7 +190,11 @@ def _recording(
         else:
             tracer = trace.NoOpTracer()
     links = [trace.Link(each) for each in valid[1 : 1 + MAX_LINKS]]
-    started = tracer.start_span(name, context, trace.SpanKind[kind], links=links, start_time=started_ns)
+    try:
+        started = tracer.start_span(name, context, trace.SpanKind[kind], links=links, start_time=started_ns)
+    except Exception as error:  # noqa: BLE001 - the SDK applies some settings only now, and tracing is optional
+        _warn_once(f"a span cannot start ({type(error).__name__}). Check the OTEL_ variables.")
+        started = trace.INVALID_SPAN
     with trace.use_span(started, end_on_exit=True, record_exception=False, set_status_on_exception=False):
         try:
             yield

@@ -248,3 +248,12 @@ def test_an_application_neither_reads_nor_logs_a_collectors_response(status: int
                 connection.sendall(b"HTTP/1.1 %d X\r\nLocation: /\r\nhidden token\r\n\r\n" % status + bytes(2**25))
             assert b"hidden" not in device.communicate(timeout=DEADLINE_S)[1]
     assert device.returncode == 0
+
+
+def test_work_goes_on_if_a_span_cannot_start(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setenv("OTEL_SPAN_EVENT_COUNT_LIMIT", "9" * 30)
+    with tracing.enabled(provider=TracerProvider(shutdown_on_exit=False)):
+        for _ in range(2):
+            with tracing.span("work"):
+                tracing.describe(done=1)
+    assert caplog.text.count("a span cannot start (OverflowError)") == 1
