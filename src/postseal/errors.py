@@ -21,6 +21,7 @@ UNKNOWN_PATH: Final = "there is no such path: see /docs"  # Clients recognise th
 INVALID_JSON: Final = "is not valid JSON"  # Clients recognise this end of a detail of `request_invalid`.
 TENANT_FENCED: Final = "the tenant is moving, has moved to another cell, is being deleted, or was deleted"
 PARTLY_DONE: Final = "The change may be partly done. Repeating it is safe"
+NO_THREAD: Final = "Cannot start a thread. Raise the limit on threads: `ulimit -u` or TasksMax"
 PORT_IN_USE: Final = "Stop the other program, or choose another port with {option}."
 REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
 
@@ -381,3 +382,8 @@ def plain_rule(message: str) -> str:
 def _plain_types(types: str) -> str:
     # An optional value can be left out. Forms, options and settings cannot express null.
     return " or ".join(_TYPES.get(each, each) for each in types.removesuffix(" | null").split(" | "))
+
+
+def is_thread_shortage(error: BaseException) -> bool:
+    """Whether the system has refused to start a thread. Python has no exception class for that."""
+    return isinstance(error, RuntimeError) and str(error) == "can't start new thread"

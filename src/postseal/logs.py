@@ -19,7 +19,7 @@ from typing import Literal
 import structlog
 from structlog.typing import EventDict
 
-from postseal.errors import PostsealError, Unavailable
+from postseal.errors import NO_THREAD, PostsealError, Unavailable, is_thread_shortage
 from postseal.limits import Cache
 
 _PRE_CHAIN: tuple[structlog.typing.Processor, ...] = (
@@ -195,6 +195,7 @@ def cause_of(error: BaseException) -> dict[str, object]:
         for_log = error.for_log if isinstance(error, Unavailable) else None
         return {"error": type(error).__name__, "why": for_log or str(error)}
     why = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else None
+    why = NO_THREAD if is_thread_shortage(error) else why
     return {"error": type(error).__name__, "sqlstate": getattr(error, "sqlstate", None), "why": why, "at": where(error)}
 
 

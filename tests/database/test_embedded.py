@@ -2,6 +2,7 @@
 
 import os
 import pwd
+import re
 import shutil
 import signal
 import socket
@@ -262,6 +263,7 @@ def test_a_cluster_that_was_copied_without_its_mode_starts(home: Path):
 
 DIE_AFTER_STARTING = """
 import os
+import re
 from postseal.database.postmaster import Account
 def start_and_die(account, command, start=Account.start, **options):
     process = start(account, command, **options)
@@ -315,6 +317,13 @@ def test_last_error_skips_rejected_connections():
     assert last_error(log) == "x PANIC: disk"
     assert last_error("only this\n\n") == "only this"
     assert last_error("") == "no output"
+
+
+def test_last_error_names_a_failed_fork():
+    log = (
+        'x LOG: could not fork "startup" process: Resource temporarily unavailable\nx LOG: database system is shut down'
+    )
+    assert re.search(r"could not fork.*ulimit -u", last_error(log))
 
 
 def test_durability_check_names_what_is_off(home: Path, monkeypatch: pytest.MonkeyPatch):

@@ -5,6 +5,7 @@ import os
 import resource
 import shutil
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -25,7 +26,7 @@ from postseal.errors import StartupError, Unavailable
 from postseal.http.server import _FairAcceptor, bind
 from postseal.metrics import FOLDER_VARIABLE, Metrics
 from postseal.settings import Settings
-from until import until, until_async
+from until import WAIT_LIMIT_S, until, until_async
 
 pytestmark = pytest.mark.system
 
@@ -232,3 +233,38 @@ def test_burst_of_connections_is_shared_between_acceptors() -> None:
 
     asyncio.run(run())
     assert accepted.count("a") == 8
+
+
+FAILING_SUPERVISOR = """
+import asyncio, sys, threading
+from unittest.mock import Mock
+from postseal.cli import supervisor
+from postseal.http.server import bind
+from postseal.settings import Settings
+
+supervisor.CHILD_PROGRAM = "import sys; print(flush=True); sys.stdin.read()"
+supervisor.Session.import_timelines = Mock()
+{fault}
+try:
+    supervisor.Supervisor(Settings(), bind("127.0.0.1", 0), 4).run(lambda: sys.exit("ready"))
+except OSError as error:
+    sys.exit(error.strerror)
+"""
+
+
+@pytest.mark.parametrize(
+    ("fault", "outcome"),
+    [
+        (
+            "supervisor._restore_metrics_folder = Mock(side_effect=[None, None, OSError(24, 'no file'), None])",
+            "no file",
+        ),
+        ("threading.Thread.start = Mock(side_effect=RuntimeError)", "ready"),
+    ],
+    ids=["one failed start", "no threads"],
+)
+def test_the_supervisor_copes_with_a_lack_of_resources(fault: str, outcome: str) -> None:
+    """Regression: it hung if one start failed during the others, and lost a child whose watcher had no thread."""
+    command = [sys.executable, "-c", FAILING_SUPERVISOR.format(fault=fault)]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_LIMIT_S)
+    assert (ran.returncode, ran.stderr.splitlines()[-1]) == (1, outcome)

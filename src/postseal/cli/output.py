@@ -12,6 +12,7 @@ from typing import Any, NoReturn, TextIO, cast
 from uuid import UUID
 
 from postseal.errors import (
+    NO_THREAD,
     PARTLY_DONE,
     PORT_IN_USE,
     PostsealError,
@@ -19,6 +20,7 @@ from postseal.errors import (
     TenantFenced,
     Unavailable,
     WritesRefused,
+    is_thread_shortage,
 )
 
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
@@ -166,9 +168,9 @@ def one_line_errors() -> Generator[None]:
             raise SystemExit(1) from None
         fail(str(error))
     except RuntimeError as error:
-        if str(error) != "can't start new thread":
+        if not is_thread_shortage(error):
             raise
-        fail(f"Cannot start a thread. Raise the limit on threads: `ulimit -u` or TasksMax. {OUTCOME_UNKNOWN}")
+        fail(f"{NO_THREAD}. {OUTCOME_UNKNOWN}")
     except OSError as error:
         if error.errno == errno.EPIPE:
             raise

@@ -186,6 +186,7 @@ class Supervisor:
         # Metrics files on a disk could block a child, or crash it when the disk is full.
         parent = MEMORY_FOLDER if _has_room(MEMORY_FOLDER, self._count * METRICS_BYTES) else tempfile.gettempdir()
         _remove_stale_metrics(Path(parent))
+        _watch_children_without_threads()
         with tempfile.TemporaryDirectory(prefix=f"{METRICS_PREFIX}{os.getpid()}-", dir=parent) as self._metrics_folder:
             asyncio.run(self._run(ready))
         if self._was_forced:
@@ -194,7 +195,11 @@ class Supervisor:
     async def _run(self, ready: Callable[[], None]) -> None:
         with handling_signals(self._on_signal):
             try:
-                if all(await asyncio.gather(*map(self._start, range(self._count)))):
+                # Every start must end before an error is raised. asyncio can hang if it cancels one at its exit.
+                starts = [asyncio.create_task(self._start(number)) for number in range(self._count)]
+                await asyncio.gather(*starts, return_exceptions=True)
+                are_ready = [start.result() for start in starts]
+                if all(are_ready):
                     ready()
                 elif not self._stopping.is_set():
                     advice = self._advise_on_space() or "See the errors above."
@@ -274,6 +279,14 @@ class Supervisor:
                 child.stdin.close()
 
 
+def _watch_children_without_threads() -> None:
+    """Do as Python 3.12 does. If a child's watcher thread could not start, that child would be lost."""
+    if sys.version_info < (3, 12) and sys.platform == "linux":
+        with suppress(OSError, AttributeError):  # The kernel, a sandbox or this build of Python may lack the call.
+            os.close(os.pidfd_open(os.getpid()))
+            asyncio.set_child_watcher(asyncio.PidfdChildWatcher())  # pyright: ignore[reportDeprecated] - only in 3.12
+
+
 async def _wait_for_heartbeat(child: Process, max_missed: int) -> bool:
     """Return whether the child sends another heartbeat. Kill the child if it misses `max_missed` in a row.
 
@@ -334,7 +347,6 @@ def run_child() -> None:
     metrics.share_as(number)
     settings = msgspec.json.decode(line, type=Settings)
     logs.configure(settings.log_level)
-    _exit_with_supervisor(shutdown_timeout_s(settings))
 
     def send_heartbeats() -> None:
         with suppress(BrokenPipeError, BlockingIOError):  # The supervisor may be gone or frozen.
@@ -343,6 +355,7 @@ def run_child() -> None:
 
     os.set_blocking(sys.stdout.fileno(), False)
     with one_line_errors():
+        _exit_with_supervisor(shutdown_timeout_s(settings))
         opening = open_access(settings, log=_log, migrates=False, creates=False)
         with defer_signals(), socket.socket(fileno=descriptor) as listener, opening as access:
             # The package may have been upgraded since the supervisor's check. An external database is not checked

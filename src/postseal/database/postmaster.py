@@ -409,8 +409,12 @@ def rotate_log(home: Home) -> None:
 def last_error(output: str) -> str:
     """Return the last error in PostgreSQL's output, or else the last line. Skips rejections of our own pings."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
-    errors = [line for line in lines if re.search(r"(FATAL|PANIC|error):(?! +the database system is )", line)]
+    errors = [
+        line for line in lines if re.search(r"(FATAL|PANIC|error):(?! +the database system is )|could not fork", line)
+    ]
     line = (errors or lines or ["no output"])[-1]
+    if "could not fork" in line:
+        return f"{line}. Free some memory, or raise the limit on processes: `ulimit -u` or TasksMax"
     # A full disk causes further errors, which do not name it.
     return f"{line}. {SPACE_ADVICE}" if any(map(is_disk_full, lines)) else line
 
