@@ -152,7 +152,13 @@ class PostsealError(Exception):
 
     def __reduce__(self) -> tuple[object, ...]:
         """Bypass `__init__`, whose parameters differ from `args` in most subclasses."""
-        return Exception.__new__, (type(self), *self.args), vars(self)
+        return _restore_error, (type(self), self.args), vars(self)
+
+
+def _restore_error(kind: type[PostsealError], arguments: tuple[object, ...]) -> PostsealError:
+    error = kind.__new__(kind)  # A subclass of TimeoutError cannot use `Exception.__new__`.
+    error.args = arguments
+    return error
 
 
 class Refused(PostsealError):

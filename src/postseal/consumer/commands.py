@@ -137,6 +137,10 @@ class CommandTimeout(CommandError, TimeoutError):
     def __str__(self) -> str:
         if self.state == "delivered":
             return f"{super().__str__()}: the device has handled it, but its result has not arrived. Wait again."
+        if self.state == "delivering":
+            return f"{super().__str__()}: the device has claimed it, so it cannot be cancelled now. Wait again."
+        if self.code == "device_left":
+            return f"{super().__str__()}: ask an operator to invite the device to the project, or cancel the command."
         if self.code == "destination_disabled":
             return f"{super().__str__()}: ask an operator to enable the device's destination, or cancel the command."
         return f"{super().__str__()}: the device has not answered, and may still run it. Wait again, or cancel it."
