@@ -71,7 +71,7 @@ def test_handler_that_exits_is_reported_and_receiving_continues(plane: Plane, de
 
     plane.deliver("sensor", 1)
     with device.connected(take):
-        until(lambda: any(each.code == "handler_failed" for each in device.status().conditions))
+        until(lambda: any(f"fails ({type(error).__name__})" in each.text for each in device.status().conditions))
         plane.deliver("sensor", 1)
         until(lambda: 2 in taken)
 

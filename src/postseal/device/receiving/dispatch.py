@@ -102,7 +102,8 @@ def _name_cause(error: Exception) -> str:
     """Describe a handler's error without its text, which may contain a secret."""
     if isinstance(code := getattr(error, "returncode", None), int):
         return f"signal {-code}" if code < 0 else f"exit code {code}"
-    return type(error).__name__
+    is_wrapper = isinstance(error, RuntimeError) and not isinstance(error.__cause__, Exception | None)
+    return type(error.__cause__ if is_wrapper else error).__name__  # `connected()` wraps errors such as SystemExit.
 
 
 class Dispatcher:
