@@ -306,11 +306,20 @@ def test_repeating_a_cancelled_command_warns(remote: Cli, tenant: str, send: tup
     assert "a delivery that is cancelled" in remote(*words).err
 
 
+def test_a_wait_for_a_blocked_command_names_the_remedy(remote: Cli, tenant: str, send: tuple[str, ...]) -> None:
+    remote(*send, "--idempotency-key", "k")
+    assert remote("destination", "disable", *send[2:5]).code == 0
+    assert "Enable its destination" in remote(*send, "--idempotency-key", "k", "--wait", "1").err
+
+
 def test_repeating_a_cancelled_broadcast_warns(remote: Cli, tenant: str, send: tuple[str, ...]) -> None:
     words = ("broadcast", "send", tenant, "apollo", *send[-2:], "--all", "--idempotency-key", "k", "--json")
     first, second = remote(*words), remote(*words)
     assert (second.err, second.document["new"]) == ("", False)
-    assert remote("broadcast", "cancel", tenant, "apollo", first.document["broadcast"]).code == 0
+    show = ("broadcast", "show", tenant, "apollo", first.document["broadcast"])
+    assert "may still have run" not in remote(*show).text
+    assert remote("broadcast", "cancel", *show[2:]).code == 0
+    assert "may still have run" in remote(*show).text
     assert "a broadcast with cancelled commands" in remote(*words).err
     unknown = (*words[:6], "--device", "missing", "--idempotency-key", "other")
     assert ["with refused commands" in remote(*unknown).err for _ in range(2)] == [False, True]

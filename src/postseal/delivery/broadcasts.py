@@ -380,7 +380,12 @@ class OneBroadcast(Request):
 def _view(broadcast: Document) -> View:
     record = {name: broadcast[name] for name in ("kind", "idempotencyKey", "createdAtMs", "devices")}
     record |= broadcast["states"]
-    return [record, "", Table(broadcast["refused"], ("device", "code"))] if broadcast["refused"] else record
+    parts: list[Any] = [record]
+    if broadcast["refused"]:
+        parts += ["", Table(broadcast["refused"], ("device", "code"))]
+    if any(record.get(state) for state in ("cancelled", "expired", "replaced", "dead")):
+        parts += ["", "Undelivered commands may still have run. See `postseal command list` with --broadcast."]
+    return parts
 
 
 @operation("GET", PATH + "/{broadcast}", command="broadcast show TENANT PROJECT BROADCAST", show=_view)

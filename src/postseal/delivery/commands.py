@@ -307,6 +307,9 @@ class SentCommand(Result):
         return cls(str(enqueued.delivery), enqueued.destination, enqueued.sequence)
 
 
+BLOCKER_REMEDIES = {"device_left": "Invite it to the project again", "destination_disabled": "Enable its destination"}
+
+
 def _failure(command: Document) -> str | None:
     if command.get("state", "succeeded") == "succeeded":  # Only --wait reads the state.
         return None
@@ -316,6 +319,8 @@ def _failure(command: Document) -> str | None:
         return f"the command is {command['state']} without a result. {deliveries.MAY_HAVE_RUN}"
     if command["done"]:
         return f"the command did not succeed: it is {command['state']}"
+    if remedy := BLOCKER_REMEDIES.get(command["code"]):
+        return f"the device cannot claim the command ({command['code']}). {remedy}, or cancel the command"
     return "the device has not answered yet. Do not send the command again: check it later with `postseal command show`"
 
 
