@@ -202,8 +202,10 @@ def test_a_short_block_waits_for_a_large_command_although_another_has_run(
         if b'"envelope"' in response and b"apollo" in response:
             is_downloading.set()
             until(lambda: not receiver._call.may_claim)
-            plane.deliver("sensor", project="zeus")  # The block has ended, so this command must not start.
             monkeypatch.setattr(receiver._keys, "refresh", rounds := Mock())
+            until(lambda: rounds.called)  # A claim of the previous round may have been under way.
+            plane.deliver("sensor", project="zeus")  # The block has ended, so this command must not start.
+            rounds.reset_mock()
             until(lambda: rounds.call_count > 3)
         return response
 
