@@ -113,7 +113,7 @@ def test_a_project_whose_crashed_command_has_ended_does_not_wait_for_another(
     plane.deliver("sensor", project="zeus")
     with pytest.raises(SystemExit):
         device.receive(Mock(side_effect=SystemExit))
-    assert "wait for other projects' handlers" in device.status().conditions[0].advice
+    assert "waits until other projects' handlers" in device.status().conditions[0].advice
     plane.query("UPDATE queue SET attempt_limit = 1 WHERE tenant = %s")
     plane.make_due()
     [crash] = home.glob("condition.command *")

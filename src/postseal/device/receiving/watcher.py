@@ -194,7 +194,7 @@ def _advise_restart(pid: int) -> str:
 
 def _describe_crash(attempt: Attempt, problem: str = "a process ended while it handled a command") -> Condition:
     advice = (
-        "The service retries the command, unless it has expired or was cancelled."
+        "The service retries the command, unless the command has ended."
         " The retry waits until other projects' handlers have returned, but no longer than one lease."
         f" If the crash repeats, see the application's log. {CANCEL_ADVICE}"
     )
