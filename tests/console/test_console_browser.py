@@ -319,9 +319,11 @@ def test_the_second_half_of_a_double_click_does_not_reach_the_page(page: Page, t
     page.goto(tenant.base + "destinations")
     open_form(page, "New destination").get_by_role("link", name="Back").click()
     page.evaluate("""() => addEventListener('click', (event) => { window.reached = true; event.preventDefault(); })""")
-    for behind in ("tbody td:nth-child(2)", "tbody a"):
-        page.locator(behind).first.dispatch_event("click", {"detail": 2})
-    assert (page.evaluate("window.reached"), page.url.endswith("destinations")) == (None, True)
+    for behind in ("tbody td:nth-child(2)", "tbody a", "tbody .badge"):
+        page.locator(behind).first.hover()
+        page.mouse.down(click_count=2)
+        page.mouse.up(click_count=2)
+    assert (page.evaluate("window.reached"), page.evaluate("getSelection().isCollapsed")) == (None, True)
 
 
 def test_a_pause_applies_only_to_its_tab(page: Page, tenant: Tenant):

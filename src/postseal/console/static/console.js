@@ -143,7 +143,8 @@ function setPaused(isPaused) {
 }
 
 // If the first half of a double click closes the dialog, the second half must not reach the page behind it.
-document.addEventListener("click", (event) => {
+// Its `mousedown` would select a word there, and a selection holds back every refresh.
+function guardPageBehindDialog(event) {
   const isInDialog = Boolean(event.target.closest("dialog"));
   if (event.detail <= 1) {
     wasClickInDialog = isInDialog;
@@ -151,7 +152,9 @@ document.addEventListener("click", (event) => {
     event.preventDefault();
     event.stopImmediatePropagation();
   }
-});
+}
+
+for (const type of ["mousedown", "click"]) document.addEventListener(type, guardPageBehindDialog);
 
 document.addEventListener("click", (event) => {
   if (!event.target.closest(".menu summary")) closeMenu();
