@@ -263,7 +263,6 @@ def test_a_cluster_that_was_copied_without_its_mode_starts(home: Path):
 
 DIE_AFTER_STARTING = """
 import os
-import re
 from postseal.database.postmaster import Account
 def start_and_die(account, command, start=Account.start, **options):
     process = start(account, command, **options)
@@ -324,6 +323,7 @@ def test_last_error_names_a_failed_fork():
         'x LOG: could not fork "startup" process: Resource temporarily unavailable\nx LOG: database system is shut down'
     )
     assert re.search(r"could not fork.*ulimit -u", last_error(log))
+    assert last_error(f"x PANIC: the cause\n{log}") == "x PANIC: the cause"
 
 
 def test_durability_check_names_what_is_off(home: Path, monkeypatch: pytest.MonkeyPatch):

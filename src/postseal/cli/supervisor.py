@@ -18,10 +18,10 @@ import tempfile
 import threading
 import time
 from asyncio.subprocess import PIPE, Process
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import cast
+from typing import Any, TypeVar, cast
 
 import msgspec
 import structlog
@@ -66,6 +66,8 @@ MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporar
 METRICS_BYTES = 1 << 19  # The room for one child's metrics files.
 PR_SET_PDEATHSIG = 1  # Selects the signal that Linux sends to a process when its parent dies.
 CHILD_PROGRAM = "from postseal.cli import child_main; child_main()"
+
+T = TypeVar("T")
 
 _log = structlog.get_logger()
 
@@ -195,19 +197,25 @@ class Supervisor:
     async def _run(self, ready: Callable[[], None]) -> None:
         with handling_signals(self._on_signal):
             try:
-                # Every start must end before an error is raised. asyncio can hang if it cancels one at its exit.
-                starts = [asyncio.create_task(self._start(number)) for number in range(self._count)]
-                await asyncio.gather(*starts, return_exceptions=True)
-                are_ready = [start.result() for start in starts]
-                if all(are_ready):
+                if all(await self._gather(map(self._start, range(self._count)))):
                     ready()
                 elif not self._stopping.is_set():
                     advice = self._advise_on_space() or "See the errors above."
                     raise StartupError(f"A server process failed to start. {advice}")
-                await asyncio.gather(*map(self._restart_on_exit, self._children))
+                await self._gather(map(self._restart_on_exit, self._children))
             finally:
                 self._stop()
                 await asyncio.gather(*(child.wait() for child in self._children.values()))
+
+    async def _gather(self, calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+        """After an error, stop, and let the other calls end before raising. Cancelling a start can hang asyncio."""
+        tasks = [asyncio.create_task(call) for call in calls]
+        try:
+            return await asyncio.gather(*tasks)
+        except Exception:
+            self._stop()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            raise
 
     async def _start(self, number: int) -> bool:
         """Start a child and return whether it became ready."""

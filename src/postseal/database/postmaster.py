@@ -41,6 +41,7 @@ PING_SECONDS = 2.0
 
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
+FORK_ADVICE = "Free some memory, or raise the limit on processes: `ulimit -u` or TasksMax"
 SPACE_ADVICE = "The disk of the data directory is full. Free some space, but delete no file of the database."
 
 BUFFERS_VARIABLE = "POSTSEAL_PG_BUFFERS_MB"
@@ -409,12 +410,9 @@ def rotate_log(home: Home) -> None:
 def last_error(output: str) -> str:
     """Return the last error in PostgreSQL's output, or else the last line. Skips rejections of our own pings."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
-    errors = [
-        line for line in lines if re.search(r"(FATAL|PANIC|error):(?! +the database system is )|could not fork", line)
-    ]
-    line = (errors or lines or ["no output"])[-1]
-    if "could not fork" in line:
-        return f"{line}. Free some memory, or raise the limit on processes: `ulimit -u` or TasksMax"
+    errors = [line for line in lines if re.search(r"(FATAL|PANIC|error):(?! +the database system is )", line)]
+    failed_forks = [f"{line}. {FORK_ADVICE}" for line in lines if "could not fork" in line]  # Their level is only LOG.
+    line = (errors or failed_forks or lines or ["no output"])[-1]
     # A full disk causes further errors, which do not name it.
     return f"{line}. {SPACE_ADVICE}" if any(map(is_disk_full, lines)) else line
 
