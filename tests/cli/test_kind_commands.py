@@ -53,7 +53,8 @@ def test_infer_merges_examples_and_names_what_it_cannot_describe(cli: Cli):
 
 def test_infer_lowers_the_bounds_of_nested_arrays(cli: Cli):
     schema = json.loads(cli("kind", "infer", '{"sites":[{"racks":[{"hosts":[{"id":1,"name":"x"}]}]}]}').text)
-    assert schema["properties"]["sites"]["maxItems"] == 10
+    sites = schema["properties"]["sites"]
+    assert (sites["maxItems"], sites["items"]["properties"]["racks"]["maxItems"]) == (100, 10)
 
 
 @pytest.mark.parametrize("number", [1e20, 10**20, -(2**53)])

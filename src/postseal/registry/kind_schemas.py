@@ -91,8 +91,15 @@ class _TooSlow(SchemaError):
 
 
 def kinds_of(settings: Settings) -> Kinds:
-    """Load the kinds in `kinds_dir`, if it is set. Raises StartupError."""
-    return load_kinds(Path(settings.kinds_dir)) if settings.kinds_dir else NO_KINDS
+    """Load the kinds in `kinds_dir`, if it is set, and warn of slow ones. Raises StartupError."""
+    kinds = load_kinds(Path(settings.kinds_dir)) if settings.kinds_dir else NO_KINDS
+    for name, kind in kinds.items():
+        try:
+            _check_cost(dict(kind.schema))
+        except SchemaError as error:
+            advice = f"With this schema, one tenant's data can delay all tenants. See {error}"
+            structlog.get_logger("postseal.kinds").warning("kind_too_slow", kind=name, advice=advice)
+    return kinds
 
 
 def load_kinds(folder: Path) -> Kinds:
@@ -122,11 +129,6 @@ def read_kinds(files: Mapping[str, bytes]) -> Kinds:
             kinds[name] = compile_kind(name, schema)
         except SchemaError as error:
             raise StartupError(f"kind schema {file}, at {error}") from None
-        try:
-            _check_cost(schema)
-        except SchemaError as error:
-            advice = f"With this schema, one tenant's data can delay all tenants. See {error}"
-            structlog.get_logger("postseal.kinds").warning("kind_too_slow", kind=name, advice=advice)
     return kinds
 
 
@@ -488,21 +490,24 @@ class _Among:
 
 
 def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return a schema with generous bounds for the examples, named by the first one's `kind`. Raises SchemaError."""
+    """Return a schema with generous bounds for the examples, named by the first one's `kind`. Raises SchemaError.
 
-    def infer(max_items: int) -> dict[str, Any]:
-        schema = _infer(examples, iter(range(MAX_SUBSCHEMAS)), max_items)
+    The bounds of nested arrays multiply. If validation would be too slow, arrays within arrays get lower bounds.
+    """
+
+    def infer(nested_items: int) -> dict[str, Any]:
+        schema = _infer(examples, iter(range(MAX_SUBSCHEMAS)), 100, nested_items)
         schema["properties"]["kind"] = {"const": examples[0]["kind"]}
         check_tenant_schema(json.dumps(schema).encode())
         return schema
 
-    for max_items in (100, 10):  # The bounds of nested arrays multiply.
+    for nested_items in (100, 10):
         with suppress(_TooSlow):
-            return infer(max_items)
+            return infer(nested_items)
     return infer(2)
 
 
-def _infer(values: list[Any], budget: Iterator[int], max_items: int) -> dict[str, Any]:
+def _infer(values: list[Any], budget: Iterator[int], max_items: int, nested_items: int) -> dict[str, Any]:
     if next(budget, None) is None:
         raise SchemaError((), f"more than {MAX_SUBSCHEMAS} subschemas: use fewer members or less nesting")
     by_type: dict[str, list[Any]] = {}
@@ -515,10 +520,10 @@ def _infer(values: list[Any], budget: Iterator[int], max_items: int) -> dict[str
             for name, value in each.items():
                 by_name.setdefault(name, []).append(value)
         required = [name for name, found in by_name.items() if len(found) == len(objects)]
-        members = {name: _infer(found, budget, max_items) for name, found in by_name.items()}
+        members = {name: _infer(found, budget, max_items, nested_items) for name, found in by_name.items()}
         branches.append({"type": "object", "additionalProperties": False, "required": required, "properties": members})
     if arrays := by_type.get("list"):
-        items = _infer([item for each in arrays for item in each], budget, max_items)
+        items = _infer([item for each in arrays for item in each], budget, nested_items, nested_items)
         branches.append({"type": "array", "maxItems": max(max_items, 2 * max(map(len, arrays))), "items": items})
     if strings := by_type.get("str"):
         branches.append({"type": "string", "maxLength": max(1000, 2 * max(map(len, strings)))})
