@@ -150,14 +150,14 @@ class Receiver(BaseHTTPRequestHandler):
     def receive(self):
         """Handle the request and return its status."""
         length = self.headers.get("content-length", "")
-        if not length.isdigit() or int(length) > 512 * 1024:
+        if not (length.isascii() and length.isdigit()) or int(length) > 512 * 1024:
             self.close_connection = True
             return 413
         body = self.rfile.read(int(length))
         headers = {name.lower(): value for name, value in self.headers.items()}
         settings = os.environ
         try:
-            if "PUBLIC_KEY" in settings:
+            if settings.get("PUBLIC_KEY"):
                 verify_v1a(settings["PUBLIC_KEY"], headers, body)
             else:
                 verify_v1(settings["SECRET"], headers, body)
@@ -174,7 +174,7 @@ class Receiver(BaseHTTPRequestHandler):
         except Refused as refused:
             print("400", refused, flush=True)
             return 400
-        except sqlite3.OperationalError as error:
+        except (sqlite3.OperationalError, OSError, ValueError) as error:  # The store or the key file is unusable.
             print("503", error, flush=True)
             return 503
         print("204", event["sequence"], event["data"]["kind"], "new" if new else "duplicate", flush=True)
@@ -186,6 +186,8 @@ class Receiver(BaseHTTPRequestHandler):
 
 if __name__ == "__main__":
     require_store()
+    if not (os.environ.get("SECRET") or os.environ.get("PUBLIC_KEY")):
+        raise SystemExit("Set SECRET or PUBLIC_KEY.")
     read_keys(os.environ["KEYS"])  # Fail now if the file is unusable. A destination's test does not need it.
     server = ThreadingHTTPServer(("127.0.0.1", int(os.environ.get("PORT", "9000"))), Receiver)
     print(f"listens on port {server.server_port}", flush=True)

@@ -163,6 +163,21 @@ def test_a_full_receiver_gets_the_delay_it_requests(tmp_path: Path):
         assert pusher.push(envelope(1)) == AttemptResult(Code.STATUS_5XX, 30.0, status=503)
 
 
+def test_a_receiver_without_its_key_file_asks_for_a_retry(tmp_path: Path):
+    environment = settings(Scheme.V1, tmp_path, tmp_path / "store.db")
+    with running([sys.executable, EXAMPLE / "receiver.py"], environment, tmp_path) as receiver:
+        port = line_of(receiver).removeprefix("listens on port ")
+        Path(environment["KEYS"]).unlink()
+        pusher = Pusher(f"http://127.0.0.1:{port}/", [SECRETS[Scheme.V1]])
+        assert pusher.push(envelope(1)) == AttemptResult(Code.STATUS_5XX, 30.0, status=503)
+    with running(
+        [sys.executable, EXAMPLE / "receiver.py"],
+        settings(Scheme.V1, tmp_path, tmp_path / "store.db") | {"SECRET": ""},
+        tmp_path,
+    ) as receiver:
+        assert receiver.wait(WAIT_LIMIT_S) == 1
+
+
 def ask(url: str, credential: str, document: object = None, **headers: str) -> Any:
     """Return the service's response."""
     body = None if document is None else json.dumps(document).encode()
