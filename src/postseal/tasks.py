@@ -27,6 +27,20 @@ def was_frozen_at(deadline_s: float | None) -> bool:
     return deadline_s is not None and asyncio.get_running_loop().time() > deadline_s + FROZEN_S
 
 
+@contextmanager
+def containing_cancellation() -> Generator[None]:
+    """Wrap a call of a custom component. Raise RuntimeError for a CancelledError that is not meant for this task.
+
+    A component raises one if it awaits a cancelled task. The caller would take it for a shutdown.
+    """
+    try:
+        yield
+    except asyncio.CancelledError as error:
+        if (task := asyncio.current_task()) and task.cancelling():
+            raise
+        raise RuntimeError("the component has awaited a cancelled task").with_traceback(error.__traceback__) from None
+
+
 def start_shared(work: Coroutine[object, object, T]) -> asyncio.Task[T]:
     """Start a task that may outlive its callers. If it fails and no caller awaits it, asyncio logs no traceback."""
     task = asyncio.create_task(work)

@@ -32,7 +32,7 @@ from postseal.database.transaction import DATABASE_DEADLINE_S
 from postseal.errors import Reason, Refused, TenantFenced, Unavailable
 from postseal.limits import Cache, Quota, Rate, RateLimiter, peer_key
 from postseal.logs import Throttle
-from postseal.tasks import start_shared
+from postseal.tasks import containing_cancellation, start_shared
 from postseal.wire.identity import parse_credential, parse_signature
 
 CACHE_SIZE = 20_000
@@ -94,6 +94,16 @@ class VerifiedIdentity:
     projects: frozenset[str]
     limit_set: int = 0
     """Which of a device's LIMIT_SETS applies to the request. `Authenticator` sets this."""
+
+
+def _with_exact_types(identity: VerifiedIdentity) -> VerifiedIdentity:
+    """Correct a custom verifier's identity, or raise.
+
+    A role as a plain string would pass checks by equality but not by identity. A string of projects would match parts.
+    """
+    if isinstance(identity.projects, str):
+        raise TypeError("projects must be a set of names")
+    return replace(identity, role=Role(identity.role), projects=frozenset(identity.projects))
 
 
 class CredentialVerifier(Protocol):
@@ -349,7 +359,9 @@ class Authenticator:
             began_s = self._clock()
             try:
                 async with asyncio.timeout(None if self._is_verifier_cheap else VERIFY_TIMEOUT_S):
-                    return await self._verifier.verify(credential), began_s
+                    with containing_cancellation():
+                        identity = await self._verifier.verify(credential)
+                return identity and _with_exact_types(identity), began_s
             except TimeoutError:
                 raise Unavailable("the credential verifier did not respond in time: try again") from None
             finally:

@@ -38,6 +38,7 @@ from postseal.registry.retention import is_on_hold
 from postseal.rules.delivery import EnqueueCode
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.settings import Settings
+from postseal.tasks import containing_cancellation
 from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import KEYID, from_base64url, to_base64url
 from postseal.wire.keyset import Keyset, KeysetKey, SignedKeyset
@@ -82,7 +83,8 @@ async def sign(
         return ed25519.sign_with(key, message)
     try:
         async with asyncio.timeout(SIGN_TIMEOUT_S):
-            signature = await store.sign(tenant, keyid, message)
+            with containing_cancellation():
+                signature = await store.sign(tenant, keyid, message)
         is_valid = ed25519.verify(public_key, message, signature)
     except SigningFailed:
         raise

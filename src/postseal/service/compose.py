@@ -18,7 +18,7 @@ from postseal.delivery.destination_secrets import load_key_at_start
 from postseal.delivery.enqueue import Enqueued, Outbox, outbox_of
 from postseal.delivery.failover import watched_database
 from postseal.delivery.pull import PullQueue
-from postseal.delivery.push.http import Sender
+from postseal.delivery.push.http import CheckedSender, Sender
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.sweep import SWEEP_CONNECTIONS
 from postseal.errors import Unavailable
@@ -171,7 +171,7 @@ async def running_service(
         delivery=delivery,
         outbox=outbox,
         pulling=pulling,
-        sender=sender or default_sender,
+        sender=CheckedSender(sender, settings.send_timeout_s) if sender else default_sender,
         waiting=waiting,
         authenticator=authenticator,
         presence=presence,

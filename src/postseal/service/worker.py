@@ -10,7 +10,7 @@ from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Database, Part
 from postseal.delivery.destination_secrets import Targets, deployment_key_file, load_key_at_start
 from postseal.delivery.enqueue import Outbox, outbox_of
-from postseal.delivery.push.http import Sender
+from postseal.delivery.push.http import CheckedSender, Sender
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
@@ -79,6 +79,7 @@ async def composed_worker(
         database = await stack.enter_async_context(Database(access.of(Part.DELIVERY), prepare=prepare, size=size))
         outbox = replace(outbox_of(settings, database, signing_keys), gate=gate or WriteGate(access.disk))
         key = await load_key_at_start(settings, database)
+        sender = sender and CheckedSender(sender, settings.send_timeout_s)
         sender = sender or await stack.enter_async_context(configured_sender(settings, connections))
         targets = Targets(database, key, clock, deployment_key_file(settings))
         worker = Worker(

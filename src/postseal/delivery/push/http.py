@@ -23,8 +23,8 @@ from urllib.parse import urlsplit
 from uuid import UUID
 
 import structlog
-from msgspec import Struct, field
-from msgspec.structs import replace
+from msgspec import Struct, convert, field
+from msgspec.structs import asdict, replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
@@ -50,12 +50,13 @@ from postseal.logs import Throttle, log_error
 from postseal.process import OUT_OF_RESOURCES
 from postseal.rules.delivery import AttemptResult, Code, advise
 from postseal.settings import Settings, read_networks
-from postseal.tasks import FROZEN, FROZEN_ADVICE, was_frozen_at
+from postseal.tasks import FROZEN, FROZEN_ADVICE, containing_cancellation, was_frozen_at
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
 MAX_RETRY_AFTER_S = 604_800.0
 MAX_CLOCK_SKEW_S = 60.0
 MAX_SIGNATURE_AGE_S = 60.0
+SENDER_GRACE_S = 1.0  # A custom sender can report its own timeout first.
 MAX_TEST_ATTEMPTS = 4
 MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
@@ -118,6 +119,29 @@ class Sender(Protocol):
         The result is `ours` if a local fault prevented sending. Cancellation must release all resources.
         """
         ...
+
+
+class CheckedSender:
+    """Holds a custom sender to its contract, so that its faults affect only their own push."""
+
+    def __init__(self, sender: Sender, timeout_s: float) -> None:
+        self._sender, self._timeout_s = sender, timeout_s
+
+    async def send(self, request: PushRequest) -> AttemptResult:
+        """See `Sender`. Raises the sender's exceptions, and an error for a result with wrong types."""
+        try:
+            async with asyncio.timeout(self._timeout_s + SENDER_GRACE_S):
+                with containing_cancellation():
+                    result = convert(asdict(await self._sender.send(request)), AttemptResult)
+        except TimeoutError:
+            return AttemptResult(Code.SEND_TIMEOUT)
+        # A value that the database refuses would keep the whole batch from being settled.
+        wait_s = result.retry_after_s
+        return replace(
+            result,
+            status=result.status if result.status in range(100, 1_000) else None,
+            retry_after_s=min(wait_s, MAX_RETRY_AFTER_S) if wait_s is not None and wait_s >= 0 else None,
+        )
 
 
 class _Attempt(Struct):
