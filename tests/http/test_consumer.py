@@ -460,6 +460,19 @@ def test_errors_name_the_problem_and_hide_the_credential(project: Project, caplo
 
 
 @pytest.mark.anyio
+async def test_an_error_after_a_cancelled_wait_logs_no_traceback(project: Project, monkeypatch: pytest.MonkeyPatch):
+    may_fail = threading.Event()
+    async with feed_of(project, AsyncFeed, follow=True) as feed:
+        monkeypatch.setattr(feed, "_exchange", lambda: may_fail.wait() / 0)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(feed), 0.02)
+        may_fail.set()
+        assert feed._exchanging
+        await asyncio.wait([feed._exchanging])
+        assert not feed._exchanging._log_traceback
+
+
+@pytest.mark.anyio
 async def test_a_cancelled_wait_loses_no_event(project: Project):
     async with feed_of(project, AsyncFeed, subscription="billing", follow=True, verify=True) as feed:
         for _ in range(2):

@@ -187,7 +187,7 @@ class _Reader:
             claim = call("POST", f"{path}/claim", _Claim, document={"partition": self._partition, "reader": uuid4()})
             if is_unused and self._after == "now" and claim.position:
                 log.warning(
-                    "postseal: the subscription is new, and skips the events up to position %d. "
+                    "postseal: the subscription has no acknowledgement yet, and skips the events up to position %d. "
                     "If a restore removed it, move it back with `postseal subscription seek`.",
                     claim.position,
                 )
@@ -421,6 +421,8 @@ class AsyncFeed(_Reader):
                         await self.aclose()
                     return batch
                 self._exchanging = run_in_thread(self._exchange)
+                # After a cancellation, nobody may ask for the result. asyncio would log an error's traceback.
+                self._exchanging.add_done_callback(lambda done: done.cancelled() or done.exception())
             exchange = self._exchanging
             await asyncio.wait([exchange])  # After a cancellation, the next call waits for the same exchange.
             self._exchanging = None
