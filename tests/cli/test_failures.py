@@ -540,6 +540,8 @@ def test_a_data_directory_that_cannot_be_examined_stops_the_command(
 def test_a_move_says_that_an_error_is_in_the_target(on_database: Cli, tmp_path: Path) -> None:
     (target := tmp_path / "target.toml").write_text('database_url = "postgresql://127.0.0.1:1/none"')
     assert "in the target cell: " in on_database("tenant", "move", "acme", "--to", target).why
+    target.write_text(f'data_dir = "{tmp_path / "new"}"')
+    assert f"migrate --config {target} --cell" in on_database("tenant", "move", "acme", "--to", target).why
 
 
 def test_a_thread_that_cannot_start_is_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:

@@ -360,7 +360,7 @@ def test_a_redrive_says_that_a_rejection_is_final(outbound: Cli, destination: De
     first, *_ = (enqueued(outbound, "--data", data())["delivery"] for _ in range(3))
     for sequence, code in enumerate(("rejected", "rejected", "deferred"), 1):
         destination.end(sequence, "dead", code)
-    advice = "1 will be dead again, because a rejection is final: dismiss those, and send new commands\n"
+    advice = "1 will be dead again, because a rejection is final: send new commands\n"
     assert outbound("dead-letter", "redrive", "acme", "apollo", first).text == f"1 redriven. {advice}"
     assert outbound("dead-letter", "redrive", "--all", "--yes").text == f"2 redriven. {advice}"
 

@@ -306,6 +306,29 @@ def test_repeating_a_cancelled_command_warns(remote: Cli, tenant: str, send: tup
     assert "a delivery that is cancelled" in remote(*words).err
 
 
+def test_a_command_for_a_device_that_has_left_causes_a_warning(
+    remote: Cli, tenant: str, send: tuple[str, ...], shared_access: Access
+) -> None:
+    assert remote(*send).err == ""
+    with as_owner(shared_access) as owner:
+        owner.execute("UPDATE devices SET left_projects = '{apollo}' WHERE tenant = %s", [tenant])
+    assert "the device has left this project" in remote(*send).err
+
+
+def test_a_key_list_warns_that_other_projects_may_block_a_removal(local: Cli, remote: Cli, tenant: str) -> None:
+    assert remote("key", "list", tenant).err == ""
+    assert local("project", "create", tenant, "zeus").code == 0
+    assert "blockers that are not shown" in remote("key", "list", tenant).err
+
+
+def test_a_unix_time_and_a_malformed_check_are_refused(local: Cli, tenant: str) -> None:
+    """Regression: this time was read as the year 1801, so a dismissal covered every dead letter."""
+    dismiss = ("dead-letter", "dismiss", tenant, "apollo", "--all", "--yes")
+    for words in (dismiss, ("recover", "--dry-run")):
+        assert "write a time like" in local(*words, "--since", "1801011500123").err
+    assert "--check" in local("feed", "tail", tenant, "apollo", "--check", "ZZ").err
+
+
 def test_a_wait_for_a_blocked_command_names_the_remedy(remote: Cli, tenant: str, send: tuple[str, ...]) -> None:
     remote(*send, "--idempotency-key", "k")
     assert remote("destination", "disable", *send[2:5]).code == 0
@@ -404,7 +427,7 @@ def test_an_invitation_that_adds_a_key_warns_every_caller(local: Cli, remote: Cl
         ran = run("device", "invite", tenant, "d1", "--project", "apollo", "--add-key", "--json")
         assert (ran.code, json.loads(ran.out)["device"]) == (0, "d1")
         assert "warning: this invitation does not revoke the old keys and credentials" in ran.err
-        assert "the device leaves" not in ran.err
+        assert "makes the device leave" not in ran.err
 
 
 def test_revoking_all_includes_a_credential_with_a_forged_time(local: Cli, tenant: str, shared_access: Access) -> None:
@@ -420,12 +443,12 @@ def test_an_invitation_names_the_projects_that_the_device_will_leave(
 ) -> None:
     assert local("project", "create", tenant, "zeus").code == 0
     invite = ("device", "invite", tenant, "d1", "--project", "zeus", "--add-key")
-    assert "the device leaves apollo. " in local(*invite).err
+    assert "makes the device leave apollo. " in local(*invite).err
     with as_owner(shared_access) as owner:
         for project in ("p1", "p2", "p3", "p4"):
             assert local("project", "create", tenant, project).code == 0
             owner.execute("INSERT INTO streams (tenant, producer, project) VALUES (%s, 'd1', %s)", [tenant, project])
-    assert "the device leaves apollo, p1, p2 and 2 more. " in local(*invite).err
+    assert "makes the device leave apollo, p1, p2 and 2 more. " in local(*invite).err
 
 
 @pytest.mark.parametrize("has_commands", [True, False])

@@ -102,7 +102,7 @@ def test_recover_prints_a_report_and_releases_leases(on_database: Cli, healthy: 
     lines = on_database("recover").text.splitlines()
     assert lines[:3] == ["expired leases released: 2", "", "leases: 1"]
     assert lines[4].split()[:4] == ["acme", "apollo", "orders", "1"]
-    assert "No restore or failover was detected. If the database was restored, use --skip." in lines
+    assert any(line.startswith("No restore or failover was detected in the database (host=") for line in lines)
     ended = on_database("recover", "--since", "2000-01-01", "--json").document
     assert (ended["released"], ended["quiet"]) == (0, {"total": 0, "rows": []})
     for beyond in ("0001-01-01T00:00:00+14:00", "9999-12-31T23:59:59-14:00"):

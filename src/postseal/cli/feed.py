@@ -1,6 +1,7 @@
 """`postseal feed tail`: print a project's feed from the database or from a service."""
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
@@ -63,6 +64,8 @@ def tail(
 
     A stop signal can cut the last line. A script should ignore a line that has no line break.
     """
+    if not re.fullmatch("[0-9a-f]*", check):  # The mismatch would be blamed on a restore.
+        raise BadParameter("expected characters of 0-9 and a-f", param_hint="--check")
     feed = FeedKey(tenant, project)
     print_from = partial(
         _print_feed,

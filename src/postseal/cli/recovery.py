@@ -14,7 +14,7 @@ import msgspec
 import psycopg
 from typer import BadParameter, Exit, Option, Typer
 
-from postseal.cli.command import Session, command
+from postseal.cli.command import Session, command, describe_database
 from postseal.cli.output import (
     OUTCOME_UNKNOWN,
     TRY_AGAIN,
@@ -151,7 +151,7 @@ def restore_database(
             print_json(result | _findings(report))
         else:
             print_record(result)
-            echo("Changes made after the backup are lost. Run `postseal recover` for a report.")
+            echo("Changes made after the backup are lost. Run `postseal recover` on this database for a report.")
             echo("Repeat later legal holds and revocations before `postseal serve` or `postseal tenant move`.")
             echo(IF_COPY)
             if restored.fleet_codes:
@@ -277,7 +277,10 @@ def _print_report(report: "Report") -> None:
 
 def _parse_time(text: str) -> datetime:
     """Parse an ISO 8601 time. The default offset is UTC."""
+    from postseal.registry.fields import parse_time
+
     try:
+        parse_time(text)  # It refuses a Unix time.
         time = datetime.fromisoformat(text)
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
     except (ValueError, OverflowError):
@@ -322,10 +325,13 @@ def recover_database(
         result = record(run_until_signal(run(access)))
     result |= {name: section(result[name]) for name in ("leases", "deadLetters", "gaps", "quiet")}
     with output_errors("" if dry_run else "The recovery succeeded. Use --dry-run to see its report"):
-        (print_json if session.as_json else _print_recovery)(result)
+        if session.as_json:
+            print_json(result)
+        else:
+            _print_recovery(result, describe_database(session.settings))
 
 
-def _print_recovery(result: Record) -> None:
+def _print_recovery(result: Record, database: str) -> None:
     echo(f"expired leases released: {result['released']}")
     _print_section("leases", result["leases"])
     _print_section("dead letters", result["deadLetters"])
@@ -335,7 +341,7 @@ def _print_recovery(result: Record) -> None:
     if result["quiet"]:
         _print_section(f"streams quiet since {text(result['sinceMs'])}", result["quiet"], STREAM_COLUMNS)
     else:
-        echo("\nNo restore or failover was detected. If the database was restored, use --skip.")
+        echo(f"\nNo restore or failover was detected in {database}. If its files were restored, use --skip.")
 
 
 def _print_section(title: str, section: Record, columns: tuple[str, ...] = ()) -> None:

@@ -14,6 +14,7 @@ from typer import BadParameter, Option, Typer
 from postseal.cli.command import Session, TenantName, command, describe_database
 from postseal.cli.output import TRY_AGAIN, confirm, database_errors, output_errors, say
 from postseal.database.access import Access
+from postseal.database.data_dir import Home, home_of
 from postseal.database.embedded import find_libpq_variables
 from postseal.errors import StartupError, Unavailable
 from postseal.process import explaining_interruption, run_until_signal
@@ -100,14 +101,7 @@ def move_tenant(
             "Only the target can confirm that it does not serve the tenant. Name it with --to. If it is down, and this "
             "cell has had no failover or restore since the move began, use --force."
         )
-    settings = load_settings({}, to) if to else None  # The environment describes the source.
-    # Opening an embedded database removes libpq's variables. The external cell would lose its password or TLS mode.
-    is_mixed = settings and (settings.database_url is None) != (session.settings.database_url is None)
-    if is_mixed and (names := ", ".join(find_libpq_variables())):
-        raise StartupError(
-            f"A move from or to an embedded database cannot use {names}. Unset each variable, "
-            "and put the values that the external database needs into its database_url."
-        )
+    settings = _load_target(session, to) if to else None
     with _reporting_pause(MOVE_INTERRUPTED), session.access(as_owner=True) as here:
         if settings is None:
             cell = run_until_signal(resume_here(here))
@@ -116,6 +110,22 @@ def move_tenant(
                 cell = run_until_signal(run(here, there, settings))
     with output_errors("The command succeeded"):
         session.print({"tenant": tenant, "cell": cell})
+
+
+def _load_target(session: Session, file: Path) -> Settings:
+    """Read the target's settings. Raises StartupError if the move cannot use them."""
+    settings = load_settings({}, file)  # The environment describes the source.
+    # Opening an embedded database removes libpq's variables. The external cell would lose its password or TLS mode.
+    is_mixed = (settings.database_url is None) != (session.settings.database_url is None)
+    if is_mixed and (names := ", ".join(find_libpq_variables())):
+        raise StartupError(
+            f"A move from or to an embedded database cannot use {names}. Unset each variable, "
+            "and put the values that the external database needs into its database_url."
+        )
+    if settings.database_url is None and not Home(home := home_of(settings)).has_database():
+        advice = f"Check its data_dir, or create it with `postseal migrate --config {file} --cell NUMBER`."
+        raise StartupError(f"The target has no database in {home}. {advice}")
+    return settings
 
 
 async def _read_target_number(access: Access) -> int:

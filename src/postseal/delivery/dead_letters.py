@@ -487,7 +487,7 @@ def _format_redriven(result: Document) -> str:
         f", {skipped} skipped (no payload, or retired device: use `postseal dead-letter dismiss`)" if skipped else ""
     )
     if rejected := result.get("rejected"):
-        hint += f". {rejected} will be dead again, because a rejection is final: dismiss those, and send new commands"
+        hint += f". {rejected} will be dead again, because a rejection is final: send new commands"
     if disabled := result.get("disabled"):
         hint += f". {disabled} will not be sent while the destination is disabled: use `postseal destination enable`"
     return f"{result['redriven']} redriven{hint}"
@@ -656,7 +656,7 @@ async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminErr
         advice = "enqueue the data with a new idempotency key, and dismiss this delivery"
         return AdminError(Reason.CONFLICT, f"the payload has expired: {advice}")
     elif found.state == "pending":
-        advice = "the delivery is pending: use `postseal delivery send-now`"
+        advice = "the delivery is pending: use `postseal delivery send-now` or `postseal delivery cancel`"
     else:
         advice = f"the delivery is {found.state}"
     return AdminError(Reason.NOT_FOUND, f"project {request.project!r} has no such dead letter: {advice}")

@@ -6,6 +6,7 @@ Times are milliseconds since 1970, in fields whose names end in `_ms`.
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cache
@@ -142,11 +143,11 @@ def from_milliseconds(at_ms: int | None) -> datetime | None:
 
 def parse_time(text: str) -> int:
     """Convert ISO 8601 to milliseconds since 1970. The default zone is UTC. Raises ValueError."""
-    try:
-        at = datetime.fromisoformat(text)
-    except ValueError:
-        raise ValueError("write a time like 2026-12-31T23:59:59Z") from None
-    return max(0, milliseconds(at if at.tzinfo else at.replace(tzinfo=UTC)))
+    if not re.match("[0-9]{9}", text):  # Python reads some Unix times as dates: 1801011500123 as 1801-01-15.
+        with suppress(ValueError):
+            at = datetime.fromisoformat(text)
+            return max(0, milliseconds(at if at.tzinfo else at.replace(tzinfo=UTC)))
+    raise ValueError("write a time like 2026-12-31T23:59:59Z")
 
 
 def check_reason(text: str) -> None:

@@ -247,7 +247,9 @@ async def list_keys(operator: Operator, request: KeysQuery) -> DeviceKeyList:
     limit = await devices.limit_page(operator, [key.device or "" for key in keys], request.limit)
     del keys[limit:]
     uses = await _read_uses(operator, keys)
-    on_hold = await is_on_hold(connection, tenant) and await operator.covers_tenant()
+    if not (covers_tenant := await operator.covers_tenant()):
+        operator.warnings.add("the credential lacks some projects, so a key may have blockers that are not shown")
+    on_hold = covers_tenant and await is_on_hold(connection, tenant)
     items = [
         DeviceKey(
             **listed_fields(key, find_blockers(operator, key, uses[key.keyid], on_hold=on_hold)),
