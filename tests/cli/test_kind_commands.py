@@ -55,6 +55,8 @@ def test_infer_lowers_the_bounds_of_nested_arrays(cli: Cli):
     schema = json.loads(cli("kind", "infer", '{"sites":[{"racks":[{"hosts":[{"id":1,"name":"x"}]}]}]}').text)
     sites = schema["properties"]["sites"]
     assert (sites["maxItems"], sites["items"]["properties"]["racks"]["maxItems"]) == (100, 10)
+    wide = {"sites": [{"hosts": [{f"n{number}": 1 for number in range(50)}] * 25}]}
+    assert json.loads(cli("kind", "infer", json.dumps(wide)).text)["properties"]["sites"]["maxItems"] == 10
 
 
 @pytest.mark.parametrize("number", [1e20, 10**20, -(2**53)])

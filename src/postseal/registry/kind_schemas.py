@@ -492,19 +492,19 @@ class _Among:
 def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
     """Return a schema with generous bounds for the examples, named by the first one's `kind`. Raises SchemaError.
 
-    The bounds of nested arrays multiply. If validation would be too slow, arrays within arrays get lower bounds.
+    The bounds of nested arrays multiply. If validation would be too slow, they are lowered, the inner ones first.
     """
 
-    def infer(nested_items: int) -> dict[str, Any]:
-        schema = _infer(examples, iter(range(MAX_SUBSCHEMAS)), 100, nested_items)
+    def infer(max_items: int, nested_items: int) -> dict[str, Any]:
+        schema = _infer(examples, iter(range(MAX_SUBSCHEMAS)), max_items, nested_items)
         schema["properties"]["kind"] = {"const": examples[0]["kind"]}
         check_tenant_schema(json.dumps(schema).encode())
         return schema
 
-    for nested_items in (100, 10):
+    for bounds in ((100, 100), (100, 10), (100, 2), (10, 2)):
         with suppress(_TooSlow):
-            return infer(nested_items)
-    return infer(2)
+            return infer(*bounds)
+    return infer(2, 2)
 
 
 def _infer(values: list[Any], budget: Iterator[int], max_items: int, nested_items: int) -> dict[str, Any]:
