@@ -7,6 +7,7 @@ import base64
 import hashlib
 import json
 import os
+import re
 import sqlite3
 import time
 from contextlib import closing
@@ -66,10 +67,11 @@ TYPE = "application/vnd.controlplane.event.v1+json"
 def read_keys(file):
     """The tenant's keys by id, from a JWK Set."""
     with open(file) as opened:
-        found = json.load(opened).get("keys")
-    if found is None:
-        raise ValueError(f"{file} is not a JWK Set")
-    return {key["kid"]: VerifyKey(base64.urlsafe_b64decode(key["x"] + "=")) for key in found}
+        found = json.load(opened)
+    try:
+        return {key["kid"]: VerifyKey(base64.urlsafe_b64decode(key["x"] + "=")) for key in found["keys"]}
+    except (KeyError, TypeError):
+        raise ValueError(f"{file} is not a JWK Set of Ed25519 keys") from None
 
 
 def open_envelope(body, keys):
@@ -150,7 +152,7 @@ class Receiver(BaseHTTPRequestHandler):
     def receive(self):
         """Handle the request and return its status."""
         length = self.headers.get("content-length", "")
-        if not (length.isascii() and length.isdigit()) or int(length) > 512 * 1024:
+        if not re.fullmatch("[0-9]{1,9}", length) or int(length) > 512 * 1024:
             self.close_connection = True
             return 413
         body = self.rfile.read(int(length))

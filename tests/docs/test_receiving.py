@@ -167,8 +167,10 @@ def test_a_receiver_without_its_key_file_asks_for_a_retry(tmp_path: Path):
     environment = settings(Scheme.V1, tmp_path, tmp_path / "store.db")
     with running([sys.executable, EXAMPLE / "receiver.py"], environment, tmp_path) as receiver:
         port = line_of(receiver).removeprefix("listens on port ")
-        Path(environment["KEYS"]).unlink()
         pusher = Pusher(f"http://127.0.0.1:{port}/", [SECRETS[Scheme.V1]])
+        Path(environment["KEYS"]).write_text('{"keys": [{"kty": "RSA"}]}')
+        assert pusher.push(envelope(1)).status == 503
+        Path(environment["KEYS"]).unlink()
         assert pusher.push(envelope(1)) == AttemptResult(Code.STATUS_5XX, 30.0, status=503)
     with running(
         [sys.executable, EXAMPLE / "receiver.py"],
