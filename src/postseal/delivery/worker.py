@@ -36,7 +36,7 @@ from postseal.logs import cause_of, log_error, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.rules.flow import Flow
-from postseal.tasks import wait_until_set, watching
+from postseal.tasks import containing_cancellation, wait_until_set, watching
 from postseal.wire.envelope import wrap
 
 SLOW_BATCH_S = 0.05
@@ -287,7 +287,9 @@ class Worker:
             self._woken.clear()
             self._is_waiting_for_room = False
             try:
-                if dues := await self._scheduler.next_batch(self._has_room, self._concurrency.quick):
+                with containing_cancellation():
+                    dues = await self._scheduler.next_batch(self._has_room, self._concurrency.quick)
+                if dues:
                     return dues
             except Exception as error:  # noqa: BLE001 - the worker must survive any database failure
                 log_error("queue_scan_failed", error)

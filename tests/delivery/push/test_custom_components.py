@@ -1,8 +1,9 @@
-"""The faults of a custom sender, key store or credential verifier affect only their own call."""
+"""The faults of a custom sender, scheduler, key store or credential verifier affect only their own call."""
 
 import asyncio
 import math
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -16,6 +17,7 @@ from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.signing_keys import SigningFailed, sign
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.compose import running_service
+from postseal.service.worker import composed_worker
 from postseal.settings import Settings
 
 pytestmark = pytest.mark.anyio
@@ -69,6 +71,18 @@ async def test_a_senders_result_can_always_be_stored():
     for wrong in (None, msgspec.structs.replace(valid, retry_after_s="3")):
         with pytest.raises((TypeError, msgspec.ValidationError)):
             await send(return_value=wrong)
+
+
+async def test_the_worker_contains_its_sender_and_its_scheduler(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.worker.DATABASE_RETRY_S", 0)
+    cancelled, due = asyncio.CancelledError(), [Mock()]
+    scheduler = Mock(next_batch=AsyncMock(side_effect=[cancelled, due]))
+    settings = Settings(data_dir=str(tmp_path), poll_s=0.01)
+    async with composed_worker(settings, access, scheduler=lambda _: scheduler, sender=Mock()) as delivery:
+        assert {type(delivery.worker._sender), type(delivery.pusher._sender)} == {CheckedSender}
+        assert await delivery.worker._wait_for_batch() == due
 
 
 async def test_a_verifiers_slip_grants_no_access(access: Access):
