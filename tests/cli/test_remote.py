@@ -312,7 +312,10 @@ def test_a_command_for_a_device_that_has_left_causes_a_warning(
     assert remote(*send).err == ""
     with as_owner(shared_access) as owner:
         owner.execute("UPDATE devices SET left_projects = '{apollo}' WHERE tenant = %s", [tenant])
-    assert "the device has left this project" in remote(*send).err
+    sent = remote(*send, "--idempotency-key", "k", "--json")
+    assert "the device has left this project" in sent.err
+    assert remote("command", "cancel", tenant, "apollo", json.loads(sent.out)["command"]).code == 0
+    assert "the device has left" not in remote(*send, "--idempotency-key", "k").err
 
 
 def test_a_key_list_warns_that_other_projects_may_block_a_removal(local: Cli, remote: Cli, tenant: str) -> None:

@@ -355,7 +355,7 @@ async def send_command(operator: Operator, request: CommandToSend) -> SentComman
     )
     if isinstance(result, NotEnqueued):
         raise AdminError(result.reason, result.detail)
-    if has_left:
+    if has_left and result.state == State.PENDING:
         operator.warnings.add("the device has left this project: the command waits until you invite it again")
     deliveries.warn_if_disabled(operator, result)
     if not result.new and result.state in (State.CANCELLED, State.EXPIRED, State.DEAD):

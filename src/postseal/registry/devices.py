@@ -257,7 +257,7 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
         if left := sorted(await current_projects_of(operator.connection, operator.tenant, device) - {*projects}):
             names = ", ".join(left[:3]) + (f" and {len(left[3:])} more" if left[3:] else "")
             operator.warnings.add(
-                f"the enrolment makes the device leave {names}. To keep a project, enrol the device with it"
+                f"the enrolment makes the device leave {names}. To keep its projects, list all of them"
             )
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 
