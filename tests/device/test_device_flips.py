@@ -32,14 +32,15 @@ def flip(home: Path, offset: int, bit: int) -> None:
     (home / "device.db").write_bytes(content)
 
 
-def require_working(plane: Plane, device: Device, number: int) -> None:
+def require_working(plane: Plane, device: Device, number: int, *, may_lose: bool = False) -> None:
     device.status()
     send(device, number, idempotency_key=str(number))
     report, status = device.sync(retry_for_s=30), device.status()
     assert (report.pending, report.blocked) == (0, {})
     assert plane.cursor("sensor") == (status.streams[0].next - 1,) * 2
     assert status.rejected == len(device.outbox.entries("rejected"))
-    assert {condition.code for condition in status.conditions} <= {"database_repaired", "events_rejected"}
+    notices = {"database_repaired", "events_rejected", *["events_lost"] * may_lose}
+    assert {condition.code for condition in status.conditions} <= notices
 
 
 @pytest.mark.parametrize(
@@ -313,7 +314,8 @@ def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int,
         print(f"bit {bit} of byte {offset % PAGE} in page {offset // PAGE}")
         flip(home, offset, bit)
         with Device(home) as device:
-            require_working(plane, device, number + 2)
+            # An earlier flip can cause a repair, which cannot save an event that this flip has damaged.
+            require_working(plane, device, number + 2, may_lose=True)
             if device.status().conditions != before:  # The device has reported a repair or a rejection.
                 excused |= {number, number + 1}
     plane.deliver("sensor")
