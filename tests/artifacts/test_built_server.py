@@ -171,6 +171,7 @@ def test_only_the_proxy_listens_beyond_loopback(server: Server):
 def test_old_backups_are_deleted_only_after_a_successful_backup(server: Server):
     server.shell("""
         cd /var/backups/postseal
+        while test -e $(date -u +%Y%m%dT%H%M%SZ); do sleep 0.1; done  # An earlier test's backup has this second's name.
         install -d -o postseal 20200101T000000Z 20200103T000000Z 20200101T000000Z{.unfinished,-kept} by-hand
         touch -d '15 days ago' 20200101T000000Z* by-hand
         touch -d '13 days ago' 20200103T000000Z
