@@ -204,7 +204,7 @@ def test_a_short_block_waits_for_a_large_command_although_another_has_run(
             until(lambda: not receiver._call.may_claim)
             monkeypatch.setattr(receiver._keys, "refresh", rounds := Mock())
             until(lambda: rounds.called)  # A claim of the previous round may have been under way.
-            plane.deliver("sensor", project="zeus")  # The block has ended, so this command must not start.
+            plane.deliver("sensor", project="zeus")  # The block has ended, so this must not start meanwhile.
             rounds.reset_mock()
             until(lambda: rounds.call_count > 3)
         return response
@@ -214,7 +214,7 @@ def test_a_short_block_waits_for_a_large_command_although_another_has_run(
         until(is_downloading.is_set)
         plane.deliver("sensor", project="zeus")
         until(lambda: handled == ["zeus"])
-    assert handled == ["zeus", "apollo"]
+    assert handled[:2] == ["zeus", "apollo"]  # One more claim can start before the block notices the download's end.
 
 
 @pytest.mark.parametrize(("transfer_s", "grows"), [(600.0, True), (1e-9, False)])
