@@ -31,7 +31,7 @@ def was_frozen_at(deadline_s: float | None) -> bool:
 def containing_cancellation() -> Generator[None]:
     """Wrap a call of a custom component. Raise RuntimeError for a CancelledError that is not meant for this task.
 
-    A component raises one if it awaits a cancelled task. The caller would take it for a shutdown.
+    A component that awaits a cancelled task raises that CancelledError. The caller would mistake it for a shutdown.
     """
     try:
         yield

@@ -315,7 +315,7 @@ def test_the_second_half_of_a_double_click_confirms_nothing(page: Page, tenant: 
 
 
 def test_the_second_half_of_a_double_click_does_not_reach_the_page(page: Page, tenant: Tenant):
-    """Regression: it opened the row behind the dialog, which then looked like the result of the action."""
+    """Regression: the click opened the row behind the dialog, and that page looked like the action's result."""
     page.goto(tenant.base + "destinations")
     open_form(page, "New destination").get_by_role("link", name="Back").click()
     page.evaluate("""() => addEventListener('click', (event) => { window.reached = true; event.preventDefault(); })""")

@@ -264,7 +264,7 @@ except OSError as error:
     ids=["one failed start", "no threads"],
 )
 def test_the_supervisor_copes_with_a_lack_of_resources(fault: str, outcome: str) -> None:
-    """Regression: it hung if one start failed during the others, and lost a child whose watcher had no thread."""
+    """Regression: the supervisor hung after a failed start, and lost a child whose watcher had no thread."""
     command = [sys.executable, "-c", FAILING_SUPERVISOR.format(fault=fault)]
     ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_LIMIT_S)
     assert (ran.returncode, ran.stderr.splitlines()[-1]) == (1, outcome)

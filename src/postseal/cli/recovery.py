@@ -280,7 +280,7 @@ def _parse_time(text: str) -> datetime:
     from postseal.registry.fields import parse_time
 
     try:
-        parse_time(text)  # It refuses a Unix time.
+        parse_time(text)  # This call refuses a Unix time.
         time = datetime.fromisoformat(text)
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
     except (ValueError, OverflowError):

@@ -288,7 +288,7 @@ class Supervisor:
 
 
 def _watch_children_without_threads() -> None:
-    """Do as Python 3.12 does. If a child's watcher thread could not start, that child would be lost."""
+    """Watch children through pidfds, as Python 3.12 does. A child is lost if its watcher thread cannot start."""
     if sys.version_info < (3, 12) and sys.platform == "linux":
         with suppress(OSError, AttributeError):  # The kernel, a sandbox or this build of Python may lack the call.
             os.close(os.pidfd_open(os.getpid()))

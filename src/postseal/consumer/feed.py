@@ -421,7 +421,7 @@ class AsyncFeed(_Reader):
                         await self.aclose()
                     return batch
                 self._exchanging = run_in_thread(self._exchange)
-                # After a cancellation, nobody may ask for the result. asyncio would log an error's traceback.
+                # A cancelled caller may never read the result. asyncio would then log an error's traceback.
                 self._exchanging.add_done_callback(lambda done: done.cancelled() or done.exception())
             exchange = self._exchanging
             await asyncio.wait([exchange])  # After a cancellation, the next call waits for the same exchange.

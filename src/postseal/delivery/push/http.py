@@ -122,7 +122,7 @@ class Sender(Protocol):
 
 
 class CheckedSender:
-    """Holds a custom sender to its contract, so that its faults affect only their own push."""
+    """Limits a custom sender's time and validates its result, so that a fault affects only one push."""
 
     def __init__(self, sender: Sender, timeout_s: float) -> None:
         self._sender, self._timeout_s = sender, timeout_s
