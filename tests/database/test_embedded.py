@@ -337,6 +337,14 @@ def test_durability_check_names_what_is_off(home: Path, monkeypatch: pytest.Monk
             check_durability(connection)
 
 
+def test_durability_check_refuses_a_session_without_foreign_keys(home: Path):
+    with start(home) as server, psycopg.connect(server.dsn, autocommit=True) as connection:
+        check_durability(connection)
+        connection.execute("SET session_replication_role = replica")
+        with pytest.raises(StartupError, match="turns off foreign keys"):
+            check_durability(connection)
+
+
 def test_children_see_neither_secrets_nor_pg_variables(monkeypatch: pytest.MonkeyPatch, home: Path):
     monkeypatch.setenv("PGOPTIONS", "-c fsync=off")
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", "made-up-secret")

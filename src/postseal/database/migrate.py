@@ -693,24 +693,32 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
 
 
 SETTINGS_OFF: LiteralString = """
-SELECT string_agg(name, ', ') FROM unnest(ARRAY['fsync', 'full_page_writes', 'synchronous_commit']) AS name
+SELECT string_agg(name, ', '), current_setting('session_replication_role') = 'replica'
+FROM unnest(ARRAY['fsync', 'full_page_writes', 'synchronous_commit']) AS name
 WHERE current_setting(name) = 'off'
 """
-NOT_DURABLE = "PostgreSQL runs with {} off, so commits can be lost: turn it on"
+
+
+def _explain_settings(off: str | None, *, ignores_foreign_keys: bool) -> str | None:
+    if off:
+        return f"PostgreSQL runs with {off} off, so commits can be lost: turn it on"
+    if ignores_foreign_keys:
+        return "PostgreSQL runs with session_replication_role = replica, which turns off foreign keys: reset it"
+    return None
 
 
 def check_durability(connection: psycopg.Connection) -> None:
-    """Raise StartupError if this session's settings allow a power cut to undo a commit."""
-    [[off]] = connection.execute(SETTINGS_OFF)
-    if off:
-        raise StartupError(NOT_DURABLE.format(off))
+    """Raise StartupError if this session's settings allow a power cut to undo a commit, or turn off foreign keys."""
+    [[off, is_replica]] = connection.execute(SETTINGS_OFF)
+    if problem := _explain_settings(off, ignores_foreign_keys=is_replica):
+        raise StartupError(problem)
 
 
 async def find_durability_problem(connection: Connection) -> str | None:
     """Why the database can lose or duplicate writes, with the remedy; None if no cause is known."""
-    [[off]] = await (await connection.execute(SETTINGS_OFF)).fetchall()
-    if off:
-        return NOT_DURABLE.format(off)
+    [[off, is_replica]] = await (await connection.execute(SETTINGS_OFF)).fetchall()
+    if problem := _explain_settings(off, ignores_foreign_keys=is_replica):
+        return problem
     problems = await find_unsafe_tables(connection)
     return problems[0] if problems and await count_pending(connection) == 0 else None
 
