@@ -32,6 +32,9 @@ def test_documented_commands_succeed(on_database: Cli, access: Access, tmp_path:
     on_database("subscription", "create", "acme", "apollo", "d", "--after", "1")
     adopted = on_database("webhook", "create", "acme", "apollo", "d", "--url", "https://example.com/")
     assert "takes over subscription 'd' at position 1" in adopted.err
+    on_database("subscription", "create", "acme", "apollo", "e", "--after", "1", "--partitions", "2")
+    refused = on_database("webhook", "create", "acme", "apollo", "e", "--url", "https://example.com/")
+    assert "a webhook reads only one: choose another name, and start after position 1" in refused.err
     assert not re.search("whsec_|example.com", on_database("audit", "list", "acme", "--json").text)
 
 

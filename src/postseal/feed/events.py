@@ -280,9 +280,9 @@ class FeedReader:
             positions = ranges[-1].last_position - max(after, ranges[0].first_position - 1)
             self.permits += min(limit - 1, positions) / RANGES_PER_PERMIT
         advice = (
-            "After a restore or a failover of the database, restart the reader. Without a subscription, read again "
-            "from position 0, or from a position that you reached before the lost changes. Clear the stored `check`, "
-            "and skip the eventIds that you know."
+            "Check that the position comes from this project's feed. After a restore or a failover of the database, "
+            "restart the reader. Without a subscription, read again from position 0, or from a position that you "
+            "reached before the lost changes. Clear the stored `check`, and skip the eventIds that you know."
         )
         if after > head:
             raise Refused(Reason.POSITION_LOST, f"The feed ends at position {head}, before {after}. {advice}")

@@ -100,6 +100,10 @@ async def create_webhook(operator: Operator, request: NewWebhook) -> CreatedWebh
     feed, name = FeedKey(operator.tenant, request.project), request.subscription
     settings = SubscriptionSettings(start=request.start or "start", device=request.device, kind=request.kind)
     is_locked = await operator.execute(subscriptions.LOCK, request)
+    if is_locked and (existing := await subscriptions.describe(operator.connection, feed, name)).partitions > 1:
+        problem = f"subscription {name!r} has {existing.partitions} partitions, but a webhook reads only one"
+        advice = f"choose another name, and start after position {min(existing.positions)}"
+        raise AdminError(Reason.CONFLICT, f"{problem}: {advice}")
     found, is_new = await subscriptions.ensure(operator.connection, feed, name, settings, account=operator.account)
     if not (is_locked or is_new):
         raise AdminError(Reason.CONFLICT, f"another caller has just created subscription {name!r}: try again")
