@@ -7,6 +7,7 @@ sends it with `load.c`, and returns the rate, the latency and the CPU time per e
 import contextlib
 import json
 import os
+import signal
 import statistics
 import struct
 import subprocess
@@ -143,6 +144,7 @@ class Site:
 @contextmanager
 def workspace() -> Generator[Path]:
     """Create a temporary directory for sites, and compile the load generator there."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Like Ctrl-C, it must stop the servers and clean up.
     with tempfile.TemporaryDirectory(prefix="postseal-bench-", dir="/var/tmp") as name:
         folder = Path(name)
         folder.chmod(0o711)  # PostgreSQL may run as a user of its own
