@@ -59,7 +59,7 @@ async def test_a_real_cancellation_passes_through_a_sender():
 
 async def test_a_sender_that_hangs_times_out(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(http, "SENDER_GRACE_S", 0)
-    assert await send(side_effect=hang) == AttemptResult(Code.SEND_TIMEOUT)
+    assert await asyncio.wait_for(send(side_effect=hang), 60) == AttemptResult(Code.SEND_TIMEOUT)
 
 
 async def test_a_senders_result_can_always_be_stored():
