@@ -316,6 +316,18 @@ def test_a_command_for_a_device_that_has_left_causes_a_warning(
     assert "the device has left this project" in sent.err
     assert remote("command", "cancel", tenant, "apollo", json.loads(sent.out)["command"]).code == 0
     assert "the device has left" not in remote(*send, "--idempotency-key", "k").err
+    data = json.dumps(json.loads(send[-1]) | {"kind": send[-2]})
+    assert "the device has left" in remote("delivery", "enqueue", tenant, "apollo", "d1", "--data", data).err
+    assert "the device has left" in remote("rejected-event", "retry", tenant, "apollo", "d1").err
+
+
+def test_a_missing_signing_key_is_not_reported_as_a_passing_fault(
+    remote: Cli, tenant: str, send: tuple[str, ...], shared_access: Access
+) -> None:
+    with as_owner(shared_access) as owner:
+        owner.execute("UPDATE signing_keys SET state = 'verify-only' WHERE tenant = %s", [tenant])
+    refused = remote(*send)
+    assert (refused.code, "postseal key create" in refused.err, "Try again." in refused.err) == (1, True, False)
 
 
 def test_a_key_list_warns_that_other_projects_may_block_a_removal(local: Cli, remote: Cli, tenant: str) -> None:

@@ -224,7 +224,7 @@ class Transport:
                 pause_s = min(backoff.pause_s(error.retry_after_s), left_s)
                 is_short_limit = isinstance(error, Throttled) and (error.retry_after_s or 0) <= left_s
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS or (method == "GET" and is_short_limit)):
-                    message = f"{error.problem}. {_advise_after_last_attempt(method, advice, doubt)}"
+                    message = f"{error.problem}. {_advise_after_last_attempt(method, reason, advice, doubt)}"
                     failure = Unavailable(message, is_fenced=is_fenced, is_excess=isinstance(error, Throttled))
                     failure.retry_after_s = error.retry_after_s or 0.0
                     raise failure from None
@@ -264,7 +264,9 @@ def _advise(error: Unreachable, query: Mapping[str, object]) -> str:
     return advice
 
 
-def _advise_after_last_attempt(method: str, advice: str, doubt: str) -> str:
+def _advise_after_last_attempt(method: str, reason: str, advice: str, doubt: str) -> str:
+    if reason == Reason.SIGNING_UNAVAILABLE:  # The detail has the remedy, and waiting rarely helps.
+        return doubt or "Repeat the request once the service can sign."
     if doubt:
         return f"{advice} {doubt}"
     # A GET may be the wait for a stored command, which the user must not send again.

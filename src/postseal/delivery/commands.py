@@ -307,9 +307,6 @@ class SentCommand(Result):
         return cls(str(enqueued.delivery), enqueued.destination, enqueued.sequence)
 
 
-HAS_LEFT: LiteralString = """
-SELECT FROM devices WHERE tenant = %(tenant)s AND device = %(device)s AND %(project)s = ANY (left_projects)
-"""
 BLOCKER_REMEDIES = {"device_left": "Invite it to the project again", "destination_disabled": "Enable its destination"}
 
 
@@ -349,15 +346,9 @@ async def send_command(operator: Operator, request: CommandToSend) -> SentComman
         replace_key=request.replace_key,
         is_command=True,
     )
-    has_left = await operator.transact(Operator.execute, HAS_LEFT, device=request.device, project=request.project)
-    [result] = await deliveries.operator_outbox(operator).enqueue(
-        operator.tenant, request.project, [item], operator.account
-    )
+    result = await deliveries.try_to_enqueue(operator, request.project, item)
     if isinstance(result, NotEnqueued):
         raise AdminError(result.reason, result.detail)
-    if has_left and result.state == State.PENDING:
-        operator.warnings.add("the device has left this project: the command waits until you invite it again")
-    deliveries.warn_if_disabled(operator, result)
     if not result.new and result.state in (State.CANCELLED, State.EXPIRED, State.DEAD):
         problem = f"nothing was sent, because this idempotency key belongs to a delivery that is {result.state}"
         operator.warnings.add(f"{problem}. Check `postseal command show` before you send it with a new key")

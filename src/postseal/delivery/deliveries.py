@@ -23,7 +23,7 @@ from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import Id, IdempotencyKey, ProjectId, Request, Result, Uuid, doc, from_milliseconds
 from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
-from postseal.rules.delivery import ADVICE, MAX_TRIES, Code, advise
+from postseal.rules.delivery import ADVICE, MAX_TRIES, Code, State, advise
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, parse_object
 
@@ -134,8 +134,7 @@ def operator_outbox(operator: Operator) -> Outbox:
     return operator.outbox
 
 
-def warn_if_disabled(operator: Operator, enqueued: Enqueued) -> None:
-    """Tell the operator if a new delivery waits for a disabled destination."""
+def _warn_if_disabled(operator: Operator, enqueued: Enqueued) -> None:
     if enqueued.is_disabled:
         advice = "nothing is sent until you run `postseal destination enable`"
         operator.warnings.add(f"destination {enqueued.destination!r} is disabled: {advice}")
@@ -164,11 +163,27 @@ async def enqueue(operator: Operator, request: DataToEnqueue) -> StoredDelivery:
 
 async def enqueue_one(operator: Operator, project: str, item: DeliveryRequest) -> StoredDelivery:
     """Sign and enqueue a request. Raises AdminError if it is refused."""
-    [result] = await operator_outbox(operator).enqueue(operator.tenant, project, [item], operator.account)
+    result = await try_to_enqueue(operator, project, item)
     if isinstance(result, NotEnqueued):
         raise AdminError(result.reason, f"{result.code}: {result.detail}" if result.tried else result.detail)
-    warn_if_disabled(operator, result)
     return _stored(result)
+
+
+HAS_LEFT: LiteralString = """
+SELECT FROM devices WHERE tenant = %(tenant)s AND device = %(device)s AND %(project)s = ANY (left_projects)
+"""
+
+
+async def try_to_enqueue(operator: Operator, project: str, item: DeliveryRequest) -> Enqueued | NotEnqueued:
+    """Sign and enqueue a request, and warn the operator if its destination cannot receive it now."""
+    # This query comes first, because its failure would otherwise hide that the delivery is committed.
+    has_left = await operator.transact(Operator.execute, HAS_LEFT, device=item.destination, project=project)
+    [result] = await operator_outbox(operator).enqueue(operator.tenant, project, [item], operator.account)
+    if isinstance(result, Enqueued):
+        _warn_if_disabled(operator, result)
+        if has_left and result.state == State.PENDING:
+            operator.warnings.add("the device has left this project: the command waits until you invite it again")
+    return result
 
 
 @operation(
@@ -184,7 +199,7 @@ async def enqueue_signed(operator: Operator, request: EnvelopeToEnqueue) -> Stor
     result = await operator_outbox(operator).enqueue_signed(
         operator.tenant, request.project, body, operator.account, attempt_limit=limit
     )
-    warn_if_disabled(operator, result)
+    _warn_if_disabled(operator, result)
     return _stored(result)
 
 
