@@ -7,8 +7,10 @@ import base64
 import hashlib
 import http.client
 import json
+import logging
 import os
 import sqlite3
+import sys
 import time
 import urllib.error
 import urllib.request
@@ -18,6 +20,7 @@ from pathlib import Path
 from nacl.signing import SigningKey
 from receiver import Refused, UnknownKey, WrongRoute, open_envelope, read_keys, require_route, require_store, store_once
 
+log = logging.getLogger("puller")
 PEM = Path(os.environ["KEY_FILE"]).read_text().strip().splitlines()
 KEY = SigningKey(base64.b64decode("".join(PEM[1:-1]))[-32:])
 
@@ -58,39 +61,45 @@ def handle(item, keys):
         with closing(sqlite3.connect(os.environ["STORE"])) as store:
             new = store_once(store, event)
     except UnknownKey:
-        print("untrusted", item["sequence"], flush=True)
+        log.warning("untrusted %s", item["sequence"])
         return settlement | {"verdict": "untrusted"}
     except WrongRoute:
-        print("retry", item["sequence"], "wrong route: check TENANT and DEVICE", flush=True)
+        log.warning("retry %s wrong route: check TENANT and DEVICE", item["sequence"])
         return settlement | {"verdict": "retry"}
     except Refused as refused:
-        print("reject", item["sequence"], refused, flush=True)
+        log.warning("reject %s %s", item["sequence"], refused)
         return settlement | {"verdict": "reject"}
-    except sqlite3.OperationalError as error:
-        print("retry", item["sequence"], error, flush=True)
+    except sqlite3.Error as error:
+        log.warning("retry %s %s", item["sequence"], error)
         return settlement | {"verdict": "retry", "retryAfterS": 30}
-    print("delivered", item["sequence"], "new" if new else "duplicate", flush=True)
+    log.info("delivered %s %s", item["sequence"], "new" if new else "duplicate")
     return settlement | {"verdict": "delivered"}
 
 
 BAD_RESPONSE = (OSError, ValueError, KeyError, TypeError, http.client.HTTPException)  # A proxy can send anything.
 
+logging.basicConfig(level=logging.INFO, format="%(message)s", stream=sys.stdout)
 require_store()
-number = 0
+number, settlements = 0, []
 while True:
     number = max(number + 1, time.time_ns() // 1_000_000)
     try:
+        if settlements:  # They are repeated after a failure, because a late settlement still counts.
+            call("/v1/deliveries/settle", {"items": settlements})
+            settlements = []
         read_keys(os.environ["KEYS"])  # Without usable keys, a claim would cost its deliveries an attempt.
         if items := call("/v1/deliveries/claim", {"number": number, "limit": 100, "wait": 30})["items"]:
             keys = read_keys(os.environ["KEYS"])
-            call("/v1/deliveries/settle", {"items": [handle(item, keys) for item in items]})
+            settlements = [handle(item, keys) for item in items]
+        else:
+            time.sleep(1)  # A busy service ends the wait at once.
     except urllib.error.HTTPError as error:
         problem = {}
         with error, suppress(*BAD_RESPONSE):
             problem = dict(json.load(error))
         number = problem.get("highest", number)  # After `claim_repeated`, for example if the clock was set back.
-        print("retrying after", error, problem.get("detail", ""), flush=True)
+        log.warning("retrying after %s %s", error, problem.get("detail", ""))
         time.sleep(1 if "highest" in problem else 5)
-    except BAD_RESPONSE as error:  # The service repeats unsettled deliveries.
-        print("retrying after", error, flush=True)
+    except BAD_RESPONSE as error:
+        log.warning("retrying after %s", error)
         time.sleep(5)

@@ -6,9 +6,11 @@ Set SECRET or PUBLIC_KEY, KEYS (a JWK Set file), STORE (an SQLite file), TENANT,
 import base64
 import hashlib
 import json
+import logging
 import os
 import re
 import sqlite3
+import sys
 import time
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -16,6 +18,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 from standardwebhooks import Webhook, WebhookVerificationError
+
+log = logging.getLogger("receiver")  # Unlike `print`, logging cannot fail between the commit and the confirmation.
 
 
 class Refused(Exception):
@@ -164,7 +168,7 @@ class Receiver(BaseHTTPRequestHandler):
             else:
                 verify_v1(settings["SECRET"], headers, body)
         except Refused as refused:
-            print("401", refused, flush=True)
+            log.warning("401 %s", refused)
             return 401
         if body == b'{"probe":true}':
             return 204
@@ -174,12 +178,12 @@ class Receiver(BaseHTTPRequestHandler):
             with closing(sqlite3.connect(settings["STORE"])) as store:
                 new = store_once(store, event)
         except Refused as refused:
-            print("400", refused, flush=True)
+            log.warning("400 %s", refused)
             return 400
-        except (sqlite3.OperationalError, OSError, ValueError) as error:  # The store or the key file is unusable.
-            print("503", error, flush=True)
+        except (sqlite3.Error, OSError, ValueError) as error:  # The store or the key file is unusable.
+            log.warning("503 %s", error)
             return 503
-        print("204", event["sequence"], event["data"]["kind"], "new" if new else "duplicate", flush=True)
+        log.info("204 %s %s %s", event["sequence"], event["data"]["kind"], "new" if new else "duplicate")
         return 204
 
     def log_message(self, *_):
@@ -187,10 +191,11 @@ class Receiver(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(message)s", stream=sys.stdout)
     require_store()
     if not (os.environ.get("SECRET") or os.environ.get("PUBLIC_KEY")):
         raise SystemExit("Set SECRET or PUBLIC_KEY.")
     read_keys(os.environ["KEYS"])  # Fail now if the file is unusable. A destination's test does not need it.
     server = ThreadingHTTPServer(("127.0.0.1", int(os.environ.get("PORT", "9000"))), Receiver)
-    print(f"listens on port {server.server_port}", flush=True)
+    log.info("listens on port %s", server.server_port)
     server.serve_forever()

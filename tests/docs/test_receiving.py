@@ -163,6 +163,21 @@ def test_a_full_receiver_gets_the_delay_it_requests(tmp_path: Path):
         assert pusher.push(envelope(1)) == AttemptResult(Code.STATUS_5XX, 30.0, status=503)
 
 
+def test_a_receiver_with_a_damaged_store_asks_for_a_retry(tmp_path: Path):
+    (tmp_path / "store.db").write_bytes(b"not a database" * 100)
+    with running([sys.executable, EXAMPLE / "receiver.py"], settings(Scheme.V1, tmp_path), tmp_path) as receiver:
+        port = line_of(receiver).removeprefix("listens on port ")
+        assert Pusher(f"http://127.0.0.1:{port}/", [SECRETS[Scheme.V1]]).push(envelope(1)).status == 503
+
+
+def test_the_receiver_confirms_a_stored_delivery_although_its_output_is_closed(tmp_path: Path):
+    with running([sys.executable, EXAMPLE / "receiver.py"], settings(Scheme.V1, tmp_path), tmp_path) as receiver:
+        port = line_of(receiver).removeprefix("listens on port ")
+        assert receiver.stdout
+        receiver.stdout.close()
+        assert Pusher(f"http://127.0.0.1:{port}/", [SECRETS[Scheme.V1]]).push(envelope(1)) == AttemptResult()
+
+
 def test_a_receiver_without_its_key_file_asks_for_a_retry(tmp_path: Path):
     environment = settings(Scheme.V1, tmp_path, tmp_path / "store.db")
     with running([sys.executable, EXAMPLE / "receiver.py"], environment, tmp_path) as receiver:
@@ -286,6 +301,30 @@ def test_the_puller_survives_a_redirect_and_keeps_its_credential(tmp_path: Path)
                 portal.handle_request()
             assert credentials == [None]
             assert line_of(puller).startswith("retrying after")
+
+
+def test_the_puller_pauses_after_an_empty_claim_and_repeats_a_failed_settlement(tmp_path: Path):
+    item = {"project": "apollo", "sequence": 1, "attempt": 1, "token": "t", "envelope": json.loads(envelope(1))}
+    # The third response asks for a new claim number, after which the puller pauses for only a second.
+    responses = [(200, {"items": []}), (200, {"items": [item]}), (409, {"highest": 1}), (200, {})]
+    requests: list[tuple[str, float]] = []
+
+    class Service(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            status, document = responses[len(requests)]
+            requests.append((self.path.rpartition("/")[2], time.monotonic()))
+            self.wfile.write(f"HTTP/1.0 {status} -\r\n\r\n{json.dumps(document)}".encode())
+
+    with TCPServer(("127.0.0.1", 0), Service) as service:
+        service.timeout = WAIT_LIMIT_S
+        environment = puller_settings(tmp_path, f"http://127.0.0.1:{service.server_address[1]}") | {"DEVICE": "orders"}
+        with running([sys.executable, EXAMPLE / "puller.py"], environment, tmp_path):
+            for _ in responses:
+                service.handle_request()
+    calls, times_s = zip(*requests, strict=True)
+    assert calls == ("claim", "claim", "settle", "settle")
+    assert times_s[1] - times_s[0] >= 1
 
 
 def spoil(store: Path, audience: str, sequence: int) -> None:
