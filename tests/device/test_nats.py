@@ -110,6 +110,11 @@ class Broker:
         self.config.write_text(re.sub(r"\{user: service.*]", user, self.config.read_text()))
         self.process.send_signal(signal.SIGHUP)
 
+    def read_info(self) -> dict[str, Any]:
+        """Return what the server tells a new connection."""
+        with socket.create_connection(("127.0.0.1", self.port), WAIT_LIMIT_S) as raw, raw.makefile("rb") as lines:
+            return json.loads(lines.readline().removeprefix(b"INFO"))
+
     def send_raw(self, user: str, commands: bytes) -> bytes:
         """Send commands that the client library would refuse to send. Return the broker's first response."""
         with socket.create_connection(("127.0.0.1", self.port), WAIT_LIMIT_S) as raw, raw.makefile("rb") as lines:
@@ -655,6 +660,26 @@ async def test_sender_names_both_size_limits(broker: Broker, client: Client):
             assert re.search("max_payload.*max_msg_size", str(failed.advice))
 
 
+async def test_sender_notices_a_raised_size_limit(broker: Broker, client: Client):
+    """Regression: the open connection kept the old limit, so the delivery used up its attempts."""
+    await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
+    large = push("a", body=bytes(client.max_payload))
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        assert (await sender.send(large)).status == 413
+        broker.config.write_text(broker.config.read_text().replace("max_payload: 2MB", "max_payload: 3MB"))
+        broker.process.send_signal(signal.SIGHUP)
+        until(lambda: broker.read_info()["max_payload"] > client.max_payload)
+        assert (await sender.send(large)).delivered
+
+
+async def test_sender_names_a_sealed_stream(broker: Broker, client: Client):
+    stream = {"name": "POSTSEAL_DELIVERIES_a", "subjects": ["postseal.deliveries.a.>"]}
+    await client.jetstream().add_stream(**stream)
+    await client.jetstream().update_stream(**stream, sealed=True)
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        assert "is sealed" in str((await sender.send(push("a"))).advice)
+
+
 async def test_a_connection_knows_the_size_limit_of_its_account(tmp_path: Path):
     """Regression: each larger delivery made the broker close the connection that the tenant's deliveries share."""
     with closing(Broker(tmp_path)) as broker:
@@ -663,6 +688,9 @@ async def test_a_connection_knows_the_size_limit_of_its_account(tmp_path: Path):
         async with await connections.connect(broker.url) as client:
             await client.flush(int(WAIT_LIMIT_S))
             assert client.max_payload == 4096
+            async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+                await sender.send(push("a"))
+                assert (await sender.send(push("a", body=bytes(4096)))).status == 413
 
 
 async def test_sender_uses_nearly_all_of_the_brokers_size_limit(broker: Broker, client: Client):

@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import closing
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -25,7 +24,7 @@ async def test_an_attempt_that_ends_does_not_cancel_the_connection(monkeypatch: 
     clients, may_end = list[object](), asyncio.Event()
 
     async def connect(_url: str, **_options: object) -> object:
-        clients.append(SimpleNamespace(is_connected=True, advice=None, throttled=False, code=None, status=None))
+        clients.append(Mock(close=AsyncMock(), max_payload=4096, advice=None))
         await may_end.wait()
         return clients[-1]
 
@@ -48,9 +47,10 @@ async def test_each_tenant_has_its_own_connection_within_the_limit(monkeypatch: 
             await may_end.wait()
         return client
 
-    monkeypatch.setattr(
-        broker, "connect", AsyncMock(side_effect=lambda *_, **_options: Mock(close=AsyncMock(), advice=None))
-    )
+    async def connect(_url: str, **_options: object) -> object:
+        return Mock(close=AsyncMock(), max_payload=4096, advice=None)
+
+    monkeypatch.setattr(broker, "connect", connect)
     async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 2) as sender:
         monkeypatch.setattr(sender, "_publish", publish)
         slow = asyncio.create_task(sender.send(to("nats:orders", tenant="a", body=b"slow")))
@@ -85,7 +85,8 @@ async def test_each_new_cause_of_an_outage_is_logged_in_words(monkeypatch: pytes
                 await until_async(lambda: len(logged) > 1)
                 listener.close()
                 await until_async(lambda: "Connection refused" in logged[-1]["why"])
-    assert ["password" in entry["why"] for entry in logged[:3]] == [True, True, False]
+    assert (logged[0]["tenant"], "password" in logged[0]["advice"]) == ("acme", True)
+    assert ["password" in entry["why"] for entry in logged[1:3]] == [True, False]
     assert "hush" not in str(logged)
 
 

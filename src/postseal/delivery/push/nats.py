@@ -15,8 +15,6 @@ from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Self
 
-import structlog
-
 from postseal import broker
 from postseal.client_tls import create_client_context
 from postseal.delivery.push.addresses import Origin
@@ -32,9 +30,8 @@ if TYPE_CHECKING:
 NATS_URL = re.compile("nats:([a-z0-9_-]{1,63})")
 LIBRARY_HEADER_BYTES = 256  # The library adds the first line of the headers, and the name of the expected stream.
 MAX_ACK_BYTES = 4096  # Bounds the JSON that is parsed: any subscriber can reply in place of the stream.
-MESSAGE_TOO_LARGE, STORE_FAILED = 10054, 10077  # JetStream's error codes. A full stream gives the second.
-
-_log = structlog.get_logger("postseal.nats")
+# JetStream's error codes. A full stream gives the second.
+MESSAGE_TOO_LARGE, STORE_FAILED, STREAM_SEALED = 10054, 10077, 10109
 
 _TOO_LARGE = AttemptResult(
     Code.STATUS_4XX,
@@ -84,7 +81,6 @@ class NatsSender:
         self._tls = create_client_context()  # A context for each connection would block the event loop.
         self._connections: dict[str, _Connection] = {}
         self._closing: set[asyncio.Task[None]] = set()
-        self._failure: str | None = None
 
     async def __aenter__(self) -> Self:
         return self
@@ -103,13 +99,15 @@ class NatsSender:
         client = None
         try:
             async with asyncio.timeout(self._timeout_s), self._using(request.tenant) as client:
-                result = await self._publish(client, request, target[1])
+                if _fits(request, client):
+                    result = await self._publish(client, request, target[1])
+                else:
+                    result = await self._publish_large(request, target[1])
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             advice = f"NATS cannot be used, because {broker.describe(error)}."
             code = Code.SEND_TIMEOUT if client and isinstance(error, TimeoutError) else Code.CONNECT_FAILED
             result = AttemptResult(code, ours=True, advice=advice)
-        if client:  # Otherwise `_connect` has already logged the failure.
-            self._http.log_advice(request, result)
+        self._http.log_advice(request, result)
         return result
 
     @asynccontextmanager
@@ -132,17 +130,16 @@ class NatsSender:
         task.add_done_callback(self._closing.discard)
 
     async def _connect(self) -> "Client":
+        return await broker.connect(self._url, max_message_bytes=MAX_ACK_BYTES, tls=self._tls)
+
+    async def _publish_large(self, request: PushRequest, name: str) -> AttemptResult:
+        """Use a new connection, because the broker does not tell an open one that its limit was raised."""
+        client = await self._connect()
         try:
-            client = await broker.connect(self._url, max_message_bytes=MAX_ACK_BYTES, tls=self._tls)
-        except Exception as error:
-            before, self._failure = self._failure, broker.describe(error)
-            if self._failure != before:
-                _log.warning("nats_unavailable", why=self._failure)
-            raise
-        if self._failure:
-            _log.info("nats_connected")
-        self._failure = None
-        return client
+            await client.flush()  # An account's limit arrives just after the login.
+            return await self._publish(client, request, name) if _fits(request, client) else _TOO_LARGE
+        finally:
+            await broker.close(client)
 
     async def _publish(self, client: "Client", request: PushRequest, name: str) -> AttemptResult:
         from nats.js.errors import APIError, NoStreamResponseError  # noqa: PLC0415 - the library is optional
@@ -150,13 +147,10 @@ class NatsSender:
         # A dot would put tenant `a.b` inside the subjects of tenant `a`. No id contains a tilde.
         tenant, project = request.tenant.replace(".", "~"), request.project.replace(".", "~")
         stream, prefix = f"POSTSEAL_DELIVERIES_{tenant}", f"postseal.deliveries.{tenant}"
-        headers = {"Nats-Msg-Id": str(request.delivery), "Content-Type": request.media_type, **request.signature}
-        header_bytes = LIBRARY_HEADER_BYTES + sum(len(f"{key}: {value}\r\n") for key, value in headers.items())
-        if header_bytes + len(request.body) > client.max_payload:  # The broker would close the connection.
-            return _TOO_LARGE
+        subject, headers = f"{prefix}.{project}.{name}", _headers(request)
         try:
             ack = await client.jetstream().publish(
-                f"{prefix}.{project}.{name}", request.body, timeout=self._timeout_s, stream=stream, headers=headers
+                subject, request.body, timeout=self._timeout_s, stream=stream, headers=headers
             )
         except (APIError, NoStreamResponseError) as error:
             error_code = error.err_code if isinstance(error, APIError) else None
@@ -165,6 +159,9 @@ class NatsSender:
             if error_code == STORE_FAILED:
                 advice = f"The stream {stream} cannot store the message. Make room in it."
                 return AttemptResult(Code.STATUS_5XX, status=HTTPStatus.INSUFFICIENT_STORAGE, advice=advice)
+            if error_code == STREAM_SEALED:
+                advice = f"The stream {stream} is sealed. Read its messages, then delete it and create it again."
+                return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
             # A stream without a leader looks like a missing stream. The receiver is not at fault in either case.
             advice = (
                 f"JetStream is unavailable, or has no stream {stream} with the subjects {prefix}.>. "
@@ -180,6 +177,16 @@ class NatsSender:
             )
             return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
         return AttemptResult()
+
+
+def _headers(request: PushRequest) -> dict[str, str]:
+    return {"Nats-Msg-Id": str(request.delivery), "Content-Type": request.media_type, **request.signature}
+
+
+def _fits(request: PushRequest, client: "Client") -> bool:
+    """Whether the message is within the connection's limit. The broker closes a connection that exceeds it."""
+    header_bytes = LIBRARY_HEADER_BYTES + sum(len(f"{key}: {value}\r\n") for key, value in _headers(request).items())
+    return header_bytes + len(request.body) <= client.max_payload
 
 
 def configured_sender(settings: Settings, max_connections: int) -> HttpSender | NatsSender:
