@@ -344,6 +344,17 @@ def test_text_output_has_attempts_and_the_next_page(outbound: Cli, destination: 
     assert outbound("dead-letter", "redrive", "acme", "apollo", dead).text == "1 redriven\n"
 
 
+def test_the_advice_for_a_nats_destination_is_about_the_broker(
+    outbound: Cli, access: Access, destination: Destination
+) -> None:
+    dead = enqueued(outbound, "--data", data())["delivery"]
+    destination.end(1, "dead", "address_refused")
+    assert "allowed_cidrs" in outbound("delivery", "show", "acme", dead).text
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET url = 'nats:orders' WHERE stream = %s", [destination.stream])
+    assert "set nats_url" in outbound("delivery", "show", "acme", dead).text
+
+
 def test_a_refund_does_not_show_a_limit_above_the_maximum(
     outbound: Cli, access: Access, destination: Destination
 ) -> None:

@@ -99,6 +99,7 @@ def _environment() -> Environment:
         status_line,
     )
     environment.filters.update({each.__name__: each for each in filters})
+    environment.tests["nats_url"] = _is_nats_url
     environment.globals.update(static=static_files(), HIDDEN=HIDDEN, NONE=NONE)
     return environment
 
@@ -195,9 +196,13 @@ FURTHER_ADVICE: Final[dict[str, str]] = {
 }
 
 
-def explain(code: str, status: int | None = None) -> str:
+def explain(code: str, status: int | None = None, *, is_nats: bool = False) -> str:
     """Return the likely cause of a failure, then its fix."""
-    return advise(code, status) or FURTHER_ADVICE.get(code, code)
+    return advise(code, status, is_nats=is_nats) or FURTHER_ADVICE.get(code, code)
+
+
+def _is_nats_url(url: str | None) -> bool:
+    return url is not None and url.startswith("nats:")
 
 
 def status_line(status: int) -> str:

@@ -284,6 +284,7 @@ class DeliveryDetails(Delivery):
     event_id: str | None = None
     lease_ends_ms: int | None = None
     mode: str | None = None
+    is_nats: bool | None = None
     destination_disabled_at_ms: int | None = None
     destination_disabled_reason: str | None = None
     destination_failing_since_ms: int | None = None
@@ -307,6 +308,7 @@ SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v
        coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit, NULL AS why, NULL AS attempts,
        CASE WHEN {state} = 'pending' THEN greatest({next_attempt}, h.paused_until) END AS next_attempt_at,
        CASE WHEN {state} = 'delivering' THEN q.due_at END AS lease_ends, s.settled_at, d.mode,
+       nullif(starts_with(d.url, 'nats:'), false) AS is_nats,
        d.disabled_at AS destination_disabled_at, d.disabled_reason AS destination_disabled_reason,
        h.failing_since AS destination_failing_since, h.last_code AS destination_last_code,
        CASE WHEN h.paused_until > statement_timestamp() THEN h.paused_until END AS destination_paused_until,
@@ -474,26 +476,27 @@ def _as_sentence(advice: str) -> str:
     return f"{advice[0].upper()}{advice[1:]}."
 
 
-def _advise_on_dead_letter(code: Code, status: int | None) -> str:
+def _advise_on_dead_letter(code: Code, advice: str | None) -> str:
     if code == Code.REJECTED:
         return "The device's refusal is final. Use `postseal dead-letter dismiss`."
-    fix = _as_sentence(advise(code, status) or "fix the cause")
+    fix = _as_sentence(advice or "fix the cause")
     return fix if code == Code.UNTRUSTED else f"{fix} To send it again, use `postseal dead-letter redrive`."
 
 
 def _view(delivery: Document) -> View:
-    hidden = ("tenant", "stream", "attempts", "attemptLimit")
+    hidden = ("tenant", "stream", "attempts", "attemptLimit", "isNats")
     record = {name: value for name, value in delivery.items() if value is not None and name not in hidden}
     attempts, code = delivery["attempts"], delivery["code"]
     status = attempts[-1].get("status") if attempts and attempts[-1]["code"] == code else None
+    advice = advise(code, status, is_nats=bool(delivery.get("isNats")))
     if delivery["state"] == "dead":
         record["why"] = f"Attempt {delivery['attempt']} failed ({code}), and the delivery is now a dead letter."
-        record["advice"] = _advise_on_dead_letter(code, status)
+        record["advice"] = _advise_on_dead_letter(code, advice)
     elif "why" in record:
         record["why"] = record["why"]["sentence"]
         if delivery["why"]["code"] == Wait.BACKING_OFF:
             is_push = delivery["mode"] == "push"  # For a pull delivery, `why` already has the advice.
-            fix = _as_sentence((is_push and advise(code, status)) or "fix the cause")
+            fix = _as_sentence((is_push and advice) or "fix the cause")
             record["advice"] = f"{fix} Then skip the wait with `postseal delivery send-now`."
         elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":
             record["advice"] = "Resume its deliveries with `postseal destination enable`."

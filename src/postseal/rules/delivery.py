@@ -86,13 +86,21 @@ ADVICE_BY_STATUS: Final = {
     503: "the receiver is overloaded or down: see its own log",
     504: "a proxy stopped waiting for the receiver: check why the receiver is slow",
 }
+_NOT_PUBLISHED = "the broker did not store the message: the log event `attempt_failed` names the cause"
+NATS_ADVICE: Final[dict[str, str]] = {
+    Code.ADDRESS_REFUSED: "the worker has no broker: set nats_url, and restart the worker",
+    Code.STATUS_4XX: "the message is too large: raise the broker's max_payload, or the stream's max_msg_size",
+    **dict.fromkeys((Code.CONNECT_FAILED, Code.SEND_TIMEOUT, Code.STATUS_5XX), _NOT_PUBLISHED),
+}
 
 UNREACHABLE = {Code.DNS_FAILED, Code.ADDRESS_REFUSED, Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED}
 """Failures that the receiver, our network or our settings may have caused."""
 
 
-def advise(code: str | None, status: int | None) -> str | None:
-    """Return the advice for a failed attempt, if there is any."""
+def advise(code: str | None, status: int | None, *, is_nats: bool = False) -> str | None:
+    """Return the advice for a failed attempt, if there is any. `is_nats` is true for a `nats:` URL."""
+    if is_nats and code in NATS_ADVICE:
+        return NATS_ADVICE[code]
     return ADVICE_BY_STATUS.get(status or 0) or ADVICE.get(code or "")
 
 
