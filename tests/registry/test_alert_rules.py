@@ -379,6 +379,36 @@ async def test_an_overdue_command_is_reported_only_if_its_device_could_handle_it
     }
 
 
+async def test_a_stalled_command_is_reported_while_a_device_on_a_slow_timer_counts_as_online(watched: Watched):
+    """Regression: the device was forgotten 16 minutes after each sync, whatever the project's silence limit."""
+    watched.watch("no_progress")
+    watched.add_devices(["kiosk"])
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("kiosk")], "test")
+    watched.execute(
+        "UPDATE projects SET max_silence = '65 minutes'; UPDATE queue SET due_at = now() - interval '1 day'"
+    )
+    between_syncs = "UPDATE presence SET last_seen_at = now() - interval '30 minutes'"
+    assert await watched.evaluate(between_syncs, f"{WAIT}; {RETURN}", f"{WAIT}; {between_syncs}") == ["firing"]
+    assert await watched.evaluate(SILENCE, WAIT) == ["firing"]
+    stays_away = "UPDATE presence SET last_seen_at = now() - interval '70 minutes'"
+    assert await watched.evaluate(stays_away, WAIT) == ["firing", "resolved"]
+
+
+async def test_an_old_failure_does_not_hide_that_no_worker_runs(watched: Watched, access: Access):
+    watched.watch("no_progress", "destination_failing")
+    orders = new_destination(access)
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
+    orders.queued(1, "due_at = now() - interval '20 minutes'")
+    failed = "UPDATE destination_health SET failing_since = now() - interval '1 hour', last_code = 'status_5xx'"
+    await watched.evaluate(f"{failed}, last_failure_at = now() - interval '1 hour'", WAIT)
+    assert await watched.firing() == {"no_progress destination/orders"}
+    orders.queued(1, "stage = 'retry', attempt = 9, due_at = now() + interval '1 minute'")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
+    orders.queued(2, "due_at = now() - interval '20 minutes'")  # It waits for the first, which is in a long backoff.
+    await watched.evaluate("UPDATE destinations SET unordered = false", WAIT)
+    assert await watched.firing() == {"destination_failing destination/orders"}
+
+
 async def test_an_outage_does_not_resolve_the_alert_of_a_stalled_command(watched: Watched):
     watched.watch("no_progress")
     watched.add_devices(["kiosk"])

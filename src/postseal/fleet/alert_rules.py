@@ -70,7 +70,8 @@ WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS N
 # 1. UNCLAIMED finds the devices that miss commands now. Each gets an incident of the internal kind `unclaimed`. That
 #    incident never fires: its `changed_at` only records since when the device has been found.
 # 2. COMMAND_STALLED selects a device that still misses a command 16 minutes after that time and after its last result.
-# The 16 minutes cover a device that runs every 15 minutes.
+# The 16 minutes cover a device that runs every 15 minutes. A slower device is found for as long as it counts as
+# online, but only if it has left a due command waiting: its commands may expire between two healthy runs.
 #
 # `missed_at` is the latest time by which the device had both made a request and missed a command. A device is not
 # found while its first command is in flight or in a backoff. Each `LIMIT 1` makes the planner probe once per device.
@@ -84,18 +85,27 @@ CROSS JOIN LATERAL (
 ) AS command
 CROSS JOIN LATERAL (
     SELECT CASE WHEN command.due_at < p.last_seen_at - interval '1 minute' THEN p.last_seen_at
-                WHEN command.expired_at IS NOT NULL THEN least(p.last_seen_at, command.expired_at) END AS missed_at
+                WHEN command.expired_at IS NOT NULL AND p.last_seen_at > now() - interval '16 minutes'
+                THEN least(p.last_seen_at, command.expired_at) END AS missed_at
     FROM presence p
     WHERE p.tenant = d.tenant AND p.device = d.destination AND p.project = d.project
-      AND p.last_seen_at > now() - interval '16 minutes' AND {is_member}
+      AND (p.last_seen_at > now() - interval '16 minutes' OR {is_within_limit}) AND {is_member}
       AND coalesce(command.due_at, command.expired_at) <= now()
     LIMIT 1
 ) AS seen
 WHERE d.tenant = %(tenant)s AND d.mode = 'pull' AND d.highest > 0 AND d.disabled_at IS NULL
   AND seen.missed_at IS NOT NULL
 """
+# The first comparison spares most silent devices the lookup of their project.
+_IS_WITHIN_SILENCE_LIMIT: LiteralString = """
+    p.last_seen_at > (SELECT now() - max(max_silence) FROM projects WHERE tenant = %(tenant)s)
+AND p.last_seen_at > (SELECT now() - max_silence FROM projects j WHERE j.tenant = p.tenant AND j.project = p.project)
+"""
 UNCLAIMED: LiteralString = _UNCLAIMED.format(
-    next_attempt=NEXT_ATTEMPT, expired_at=EXPIRED_UNCLAIMED_AT, is_member=health.IS_MEMBER
+    next_attempt=NEXT_ATTEMPT,
+    expired_at=EXPIRED_UNCLAIMED_AT,
+    is_within_limit=_IS_WITHIN_SILENCE_LIMIT,
+    is_member=health.IS_MEMBER,
 )
 COMMAND_STALLED: LiteralString = """
 SELECT u.destination, u.project FROM incidents i
@@ -134,6 +144,14 @@ WHERE d.tenant = %(tenant)s AND d.mode = 'push'
 # Without a status, the cause can be the worker's own proxy, resolver or settings.
 _MAY_BE_OURS: LiteralString = """CASE WHEN NOT starts_with(last_code, 'status_')
     THEN ' (if the receiver is healthy, look for warnings in the log of the worker)' END"""
+# A worker tries a failing destination's due deliveries at least every five minutes, unless the receiver has paused it.
+# An older failure therefore does not explain why the first delivery waits.
+_HAS_OLD_FAILURE: LiteralString = """(
+    d.disabled_at IS NULL AND greatest(h.last_failure_at, h.paused_until) < now() - interval '15 minutes'
+)"""
+_FIRST_QUEUED: LiteralString = (
+    "FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1"
+)
 DESTINATION_FAILS: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
        concat('fails with ', h.last_code, {_MAY_BE_OURS},
@@ -143,7 +161,7 @@ SELECT d.project, 'destination/' || d.destination,
            WHEN {FAILING} THEN 'run `postseal dead-letter redrive` or `postseal dead-letter dismiss`'
            ELSE 'resend only the expired deliveries that the receiver lacks' END)
 {PUSH_DESTINATIONS}
-  AND {IN_USE} AND {UNHEALTHY}
+  AND {IN_USE} AND {UNHEALTHY} AND ({_HAS_OLD_FAILURE} AND (SELECT attempt = 0 {_FIRST_QUEUED})) IS NOT TRUE
 """
 WEBHOOK_FAILS: LiteralString = f"""
 SELECT project, 'subscription/' || subscription,
@@ -152,11 +170,13 @@ SELECT project, 'subscription/' || subscription,
 FROM webhooks JOIN subscription_cursors c USING (tenant, project, subscription) JOIN feeds f USING (tenant, project)
 WHERE tenant = %(tenant)s AND failing_since IS NOT NULL AND c.position < f.head
 """  # noqa: S608 - a constant
-PUSH_STALLED: LiteralString = """
+PUSH_STALLED: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
        'has overdue deliveries that no worker sends: start `postseal worker`, or read its log'
-{destinations}
-  AND d.disabled_at IS NULL AND h.failing_since IS NULL
+{PUSH_DESTINATIONS}
+  AND d.disabled_at IS NULL
+  AND (h.failing_since IS NULL
+       OR ({_HAS_OLD_FAILURE} AND (SELECT due_at < now() - interval '15 minutes' {_FIRST_QUEUED})))
   AND h.last_success_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
   AND h.paused_until >= now() - interval '15 minutes' IS NOT TRUE
   AND EXISTS (
@@ -164,7 +184,7 @@ SELECT d.project, 'destination/' || d.destination,
       WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.mode = 'push' AND q.stage IN ('fresh', 'retry', 'leased')
         AND q.due_at < now() - interval '15 minutes'
   )
-""".replace("{destinations}", PUSH_DESTINATIONS)
+"""  # noqa: S608 - a constant
 # Without a worker the intents pile up, so only the oldest are read.
 INTENTS_STALLED: LiteralString = """
 SELECT project, 'intents', 'are overdue for signing: start `postseal worker`, or read its log' FROM (
