@@ -3,14 +3,14 @@
 import asyncio
 import itertools
 import time
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 from uuid import uuid4
 
 import psycopg
 import pytest
 from triggers import raising, trigger
 
-from fleet import Device
+from fleet import Device, issue
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import FAILURES_IN_A_ROW, Connection, Database, Part
 from postseal.errors import Reason, Refused, Unavailable
@@ -279,6 +279,22 @@ async def test_invented_credentials_from_its_address_do_not_refuse_a_new_caller(
         reasons = [error.reason for error in errors if isinstance(error, Refused)]
         assert reasons == [Reason.UNAUTHENTICATED] * 3 + [Reason.PEER_RATE_LIMITED] * 497
         assert (await authenticator.identify("192.0.2.1", device.token.reveal())).device == device.name
+
+
+@pytest.mark.parametrize("prefix", ["", "p" * 59])  # PostgreSQL compresses the longer list.
+async def test_a_long_list_of_projects_is_read_within_the_tenants_share(access: Access, device: Device, prefix: str):
+    """Regression: the query that all tenants wait for decoded millions of names, even for wrong secrets."""
+    projects = [f"{prefix}{number}" for number in range(1000)]
+    wide = issue(access, device.tenant, None, projects, "consumer").reveal()
+    async with Database(access.of(Part.INGEST), prepare=True) as ingest:
+        verifier = TokenVerifier(ingest)
+        with patch.object(ingest, "transact", wraps=ingest.transact) as transact:
+            assert await verifier.verify(wide[:-43] + generate_credential().reveal()[-43:]) is None
+            assert await verifier.verify(device.token.reveal())
+            identity = await verifier.verify(wide)
+    assert identity
+    assert identity.projects == set(projects)
+    assert [call.kwargs["tenant"] for call in transact.call_args_list] == [None, None, None, device.tenant]
 
 
 async def test_a_full_data_volume_is_noticed(access: Access, device: Device):

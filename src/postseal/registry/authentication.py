@@ -22,15 +22,17 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from functools import partial
 from typing import LiteralString, Protocol
+from uuid import UUID
 
 import structlog
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
-from postseal.database.transaction import DATABASE_DEADLINE_S
+from postseal.database.transaction import DATABASE_DEADLINE_S, Connection
 from postseal.errors import Reason, Refused, TenantFenced, Unavailable
-from postseal.limits import Cache, Quota, Rate, RateLimiter, peer_key
+from postseal.limits import Cache, Quota, Rate, RateLimiter, pause_if_busy, peer_key
 from postseal.logs import Throttle
 from postseal.tasks import containing_cancellation, start_shared
 from postseal.wire.identity import parse_credential, parse_signature
@@ -117,13 +119,22 @@ class CredentialVerifier(Protocol):
         ...
 
 
+# All tenants wait for this query, and its callers are not authenticated yet. So it leaves out a long list of projects,
+# which is read afterwards within the tenant's share. The two functions measure the list without loading it.
 FIND_CREDENTIALS: LiteralString = """
-SELECT id, secret_hash, tenant, account, device, role, projects, revoked_at IS NOT NULL,
-       (SELECT true FROM fences WHERE fences.tenant = c.tenant)
+SELECT id, secret_hash, tenant, account, device, role,
+       CASE WHEN pg_column_size(projects) <= 2048 AND pg_column_compression(projects) IS NULL THEN projects END,
+       revoked_at IS NOT NULL, (SELECT true FROM fences WHERE fences.tenant = c.tenant)
 FROM unnest(%s::text[]) AS wanted (id)
 CROSS JOIN LATERAL (SELECT * FROM credentials WHERE credential_id = wanted.id::uuid LIMIT 1) AS c
 WHERE clock_timestamp() < expires_at
 """
+READ_PROJECTS: LiteralString = "SELECT projects FROM credentials WHERE credential_id = %s"
+
+
+async def _read_projects(credential_id: UUID, connection: Connection) -> list[str] | None:
+    row = await (await connection.execute(READ_PROJECTS, [credential_id])).fetchone()
+    return row[0] if row else None
 
 
 class TokenVerifier:
@@ -150,6 +161,11 @@ class TokenVerifier:
             return None
         if is_fenced:
             raise TenantFenced
+        if projects is None:
+            await pause_if_busy(tenant)
+            projects = await self._database.transact(partial(_read_projects, token.credential_id), tenant=tenant)
+            if projects is None:  # The credential has just been deleted.
+                return None
         return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
 
 
