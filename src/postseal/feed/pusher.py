@@ -452,16 +452,22 @@ WITH released AS (
 UPDATE subscription_cursors c SET position = %(reached)s, acknowledged_at = now()
 FROM released r WHERE (c.tenant, c.project, c.subscription, c.reader) = (r.tenant, r.project, r.subscription, r.token)
 """
+# A late failure of the previous URL says nothing about the new one. Locking the row keeps the URL until the commit.
+RELEASE_IF_MOVED: LiteralString = """
+UPDATE webhooks SET leased_until = CASE WHEN url = %(url)s THEN leased_until END
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
+RETURNING url <> %(url)s
+"""
 # This does not set `too_large_at`, because one large event can reduce the batch to a single item.
 SHRINK: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2),
-    retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => nullif(%(delay_s)s, 0)) END
+    last_code = %(code)s, last_status = %(status)s, retry_at = now() + make_interval(secs => nullif(%(delay_s)s, 0))
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # Throttling does not mark the webhook as failing if the pause ends within ten minutes of the last accepted batch.
 # A database fault marks the webhook as failing only if the previous attempt failed too.
-# No delay is set if the URL changed during the request, or if `send-now` reset `failures` during a retry.
+# No delay is set if `send-now` reset `failures` during a retry.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = %(code)s, last_status = %(status)s,
@@ -470,7 +476,7 @@ SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = 
                               AND last_success_at BETWEEN now() - make_interval(secs => 600 - %(delay_s)s) AND now()
                               OR NOT %(is_counted)s AND last_code IS NULL
                          THEN failing_since ELSE least(failing_since, now()) END,
-    retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END
+    retry_at = CASE WHEN failures = %(failures)s THEN now() + make_interval(secs => %(delay_s)s) END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s AND leased_until IS NOT NULL
 RETURNING failing_since IS NOT NULL
 """
@@ -517,7 +523,9 @@ async def settle(
         is_quick_retry = was_quick and 0 < lease.failures < HALVING_FAILURES
         next_items = RETRY_GROWTH * items if is_quick_retry else items + 1 + items // 10
         await connection.execute(ADVANCE, values | {"next_items": next_items})
-        return False
+        return False if items else None  # The filters may have left nothing to send.
+    if await (await connection.execute(RELEASE_IF_MOVED, values)).fetchone() == (True,):
+        return None
     values["delay_s"] = requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
     if result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:
         await connection.execute(SHRINK, values)

@@ -539,6 +539,39 @@ async def test_failure_and_recovery_are_logged_once_and_throttling_is_no_failure
     assert (status.last_code, status.failing_since_ms) == ("status_429", None)
 
 
+async def test_a_late_failure_of_the_previous_url_is_not_recorded(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Regression: `failedPosition` pointed at a good event, and an operator could have skipped it."""
+    send = Pusher._send
+
+    async def change_url_meanwhile(self: Pusher, lease: pusher.WebhookLease, *arguments: Any) -> AttemptResult:
+        await project.run(webhooks.change_webhook, url=lease.url + "new")
+        return await send(self, lease, *arguments)
+
+    monkeypatch.setattr(Pusher, "_send", change_url_meanwhile)
+    async with receiving(response(404)) as receiver:
+        await project.create(receiver, max_items=1)
+        assert [await project.pusher.once() for _ in range(2)] == [1, 1]
+    status = await project.status()
+    assert (status.failures, status.failed_position, status.failing_since_ms) == (0, None, None)
+
+
+async def test_a_pause_after_a_413_shows_its_cause(project: Project):
+    async with receiving(response(413, "Retry-After: 600")) as receiver:
+        await project.create(receiver)
+        assert [await project.pusher.once() for _ in range(2)] == [1, 0]
+    assert (await project.status()).last_status == 413
+
+
+async def test_a_batch_that_the_filter_empties_is_not_logged_as_a_recovery(project: Project):
+    async with receiving(response(500)) as receiver:
+        await project.create(receiver, kind="task-status")
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET failing_since = now()")
+        with capture_logs() as logged:
+            assert await project.pusher.once() == 1
+    assert (receiver.requests, logged) == ([], [])
+
+
 async def test_a_seek_past_the_refused_events_ends_the_alert(project: Project):
     """With nothing left to send, no success could end it."""
     async with receiving(response(400)) as receiver:
