@@ -355,6 +355,21 @@ def test_the_advice_for_a_nats_destination_is_about_the_broker(
     assert "set nats_url" in outbound("delivery", "show", "acme", dead).text
 
 
+def test_the_advice_does_not_use_the_status_of_an_earlier_attempt(
+    outbound: Cli, access: Access, destination: Destination
+) -> None:
+    delivery = enqueued(outbound, "--data", data())["delivery"]
+    with as_owner(access) as owner:
+        owner.execute("UPDATE queue SET stage = 'retry', attempt = 1, code = 'status_4xx', due_at = now() + '1 hour'")
+        owner.execute(
+            "INSERT INTO attempts (tenant, stream, sequence, attempt, code, status) "
+            "SELECT tenant, stream, sequence, attempt, code, 404 FROM queue"
+        )
+        assert "does not know this path" in outbound("delivery", "show", "acme", delivery).text
+        owner.execute("UPDATE queue SET attempt = 2")  # A refunded attempt has no row.
+    assert "does not know this path" not in outbound("delivery", "show", "acme", delivery).text
+
+
 def test_a_refund_does_not_show_a_limit_above_the_maximum(
     outbound: Cli, access: Access, destination: Destination
 ) -> None:

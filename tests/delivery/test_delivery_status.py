@@ -1,6 +1,7 @@
 """Showing and cancelling a delivery or an intent."""
 
 import asyncio
+from contextlib import nullcontext
 from datetime import UTC
 from functools import partial
 from typing import Any
@@ -42,6 +43,7 @@ from postseal.delivery.deliveries import (
 )
 from postseal.delivery.intents import IntentQuery, list_intents
 from postseal.delivery.pending import PendingDeliveries, send_all_now
+from postseal.delivery.queue import Mode
 from postseal.delivery.relay import drop_intents, take_intents
 from postseal.errors import AdminError
 from postseal.registry.fields import from_milliseconds, milliseconds
@@ -427,14 +429,18 @@ async def waits_behind(connection: Connection) -> None:
         pass
 
 
-def test_send_now_does_not_promise_an_attempt_beyond_the_limit(access: Access):
-    orders = new_recipient(access)
+@pytest.mark.parametrize("mode", ["push", "pull"])
+def test_send_now_predicts_the_fate_of_an_expired_last_attempt(access: Access, mode: Mode):
+    """Only a worker's expired lease is refunded."""
+    orders = new_recipient(access, mode=mode)
     [delivery] = orders.publish()
     orders.as_owner("UPDATE queue SET attempt_limit = 1")
-    orders.lease()
+    orders.lease(mode=mode)
     orders.end_leases()
-    with pytest.raises(AdminError, match="the next claim makes the delivery a dead letter"):
+    refusal = pytest.raises(AdminError, match="the next claim makes the delivery a dead letter")
+    with refusal if mode == "pull" else nullcontext():
         run_operation(access, send_delivery_now, OneDelivery("apollo", str(delivery)))
+    assert len(orders.claim(mode=mode).leases) == (mode == "push")
 
 
 def test_a_cancellation_that_races_with_a_redrive_asks_for_a_repeat(access: Access, monkeypatch: pytest.MonkeyPatch):

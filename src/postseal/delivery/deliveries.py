@@ -487,7 +487,8 @@ def _view(delivery: Document) -> View:
     hidden = ("tenant", "stream", "attempts", "attemptLimit", "isNats")
     record = {name: value for name, value in delivery.items() if value is not None and name not in hidden}
     attempts, code = delivery["attempts"], delivery["code"]
-    status = attempts[-1].get("status") if attempts and attempts[-1]["code"] == code else None
+    last = attempts[-1] if attempts else {}  # A refunded attempt is not listed, so this may be an earlier one.
+    status = last.get("status") if (last.get("attempt"), last.get("code")) == (delivery["attempt"], code) else None
     advice = advise(code, status, is_nats=bool(delivery.get("isNats")))
     if delivery["state"] == "dead":
         record["why"] = f"Attempt {delivery['attempt']} failed ({code}), and the delivery is now a dead letter."
@@ -551,7 +552,7 @@ async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
         raise AdminError(Reason.CONFLICT, f"{problem}: {fix}")
     span = pending.Span(found.stream, through=found.sequence, after=found.sequence - 1)
     if not (await pending.send_now(operator.connection, operator.tenant, [span])).changed:
-        if found.attempt == found.attempt_limit:
+        if found.mode == "pull" and found.attempt == found.attempt_limit:  # A worker's expired lease is refunded.
             problem = "the lease of the last attempt has expired, so the next claim makes the delivery a dead letter"
             raise AdminError(Reason.CONFLICT, f"{problem}: use `postseal dead-letter redrive` after that")
         await pending.resume(operator.connection, operator.tenant, [found.stream])  # A worker may have its own pause.
