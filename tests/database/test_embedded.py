@@ -32,6 +32,7 @@ from postseal.database.postmaster import (
     account_for,
     last_error,
     living_pid,
+    read_memory_bytes,
     recorded_pid,
     server_lives,
     stop_postmaster,
@@ -109,6 +110,30 @@ def test_shared_buffers_can_be_configured(home: Path, monkeypatch: pytest.Monkey
         monkeypatch.setenv(BUFFERS_VARIABLE, text)
         with pytest.raises(StartupError, match="POSTSEAL_PG_BUFFERS_MB must be a number of MB, at least 16"):
             start(home)
+
+
+@pytest.mark.parametrize(
+    ("groups", "files"),
+    [
+        ("0::/\n", {"memory.max": "1048576\n"}),
+        ("0::/a/b\n", {"a/b/memory.max": "max\n", "a/memory.max": "1048576\n", "memory.max": "2097152\n"}),
+        ("5:cpu:/x\n4:memory:/docker/1f\n0::/\n", {"memory/memory.limit_in_bytes": "1048576\n"}),
+    ],
+)
+def test_a_memory_limit_is_found(tmp_path: Path, groups: str, files: dict[str, str]):
+    assert read_memory_bytes(tmp_path / "groups", tmp_path) > 2**20
+    for name, text in (files | {"groups": groups}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert read_memory_bytes(tmp_path / "groups", tmp_path) == 2**20
+
+
+def test_shared_buffers_fit_a_memory_limit(home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the buffers were sized for the host, so a container's database was killed again and again."""
+    monkeypatch.delenv(BUFFERS_VARIABLE)
+    monkeypatch.setattr("postseal.database.postmaster.read_memory_bytes", lambda: 300 * 2**20)
+    with start(home) as server:
+        assert query(server, "SHOW shared_buffers") == [("75MB",)]
 
 
 def test_a_wrong_password_file_is_reported_and_leaves_nothing_running(home: Path):

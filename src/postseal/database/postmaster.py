@@ -286,10 +286,25 @@ def _initdb(home: Home, binaries: Binaries, account: Account, server_lock: int) 
         sync_folder(home.root)
 
 
+def read_memory_bytes(groups: Path = Path("/proc/self/cgroup"), mount: Path = Path("/sys/fs/cgroup")) -> int:
+    """Return the machine's memory, or the lowest limit of this process's control groups. See cgroups(7)."""
+    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+    with suppress(OSError, ValueError):
+        for _, controllers, name in (line.split(":", 2) for line in groups.read_text().splitlines()):
+            if controllers not in ("", "memory"):  # Version 2 names no controller.
+                continue
+            file = "memory.limit_in_bytes" if controllers else "memory.max"
+            group = Path(name.lstrip("/"))
+            for each in (group, *group.parents):  # A container may see its own group as the root.
+                with suppress(OSError, ValueError):  # Without a limit, the file is missing or says "max".
+                    limits.append(int((mount / controllers / each / file).read_text()))
+    return min(limits)
+
+
 def _server_command(home: Home, binaries: Binaries, account: Account) -> list[str | Path]:
     # Each envelope touches random pages of the deduplication indexes, which should fit into shared buffers.
-    memory_mb = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // MIB
-    buffers_mb = os.environ.get(BUFFERS_VARIABLE) or str(min(max(memory_mb // 4, 128), 1024))
+    quarter_mb = read_memory_bytes() // 4 // MIB
+    buffers_mb = os.environ.get(BUFFERS_VARIABLE) or str(min(max(quarter_mb, MIN_BUFFERS_MB), 1024))
     if not buffers_mb.isdecimal() or int(buffers_mb) < MIN_BUFFERS_MB:
         raise StartupError(f"{BUFFERS_VARIABLE} must be a number of MB, at least {MIN_BUFFERS_MB}.")
     # The server removes its socket at exit. If the directory was moved, an absolute path could name another server's.
