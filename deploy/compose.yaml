@@ -18,7 +18,8 @@ services:
     security_opt: [no-new-privileges]
     stop_grace_period: 2m  # PostgreSQL writes a checkpoint before it exits.
     healthcheck:
-      test: [CMD, python3, -c, "__import__('urllib.request').request.urlopen('http://127.0.0.1:8080/readyz')"]
+      # Docker may pass the host's proxy settings into the container.
+      test: [CMD, env, no_proxy=*, python3, -c, "__import__('urllib.request').request.urlopen('http://127.0.0.1:8080/readyz')"]
       interval: 10s
       start_period: 1m
 

@@ -86,6 +86,8 @@ def test_compose_keeps_its_data_after_a_kill_and_restores_a_backup(folder: Path)
         wait_until_ready()
         container = run(*compose, "ps", "--quiet").strip()
         run(*PODMAN, "healthcheck", "run", container)
+        [_, *check] = json.loads(run(*PODMAN, "inspect", "--format={{json .Config.Healthcheck.Test}}", container))
+        run(*PODMAN, "exec", "--env=HTTP_PROXY=http://127.0.0.1:1", container, *check)
         assert "acme" in run(*PODMAN, "exec", container, "postseal", "tenant", "list")
         run(*compose, "stop")
         assert run(*PODMAN, "wait", container).strip() == "0"
@@ -102,6 +104,14 @@ def test_compose_keeps_its_data_after_a_kill_and_restores_a_backup(folder: Path)
         assert ("acme" in tenants, "later" in tenants) == (True, False)
         run(*compose, "up", "--detach")
         wait_until_ready()
+
+        (folder / "postseal").mkdir()
+        for name in ("deployment.key", "signing"):
+            run(*compose, "cp", f"postseal:/data/postseal/{name}", "postseal")
+        run(*compose, "down", "--volumes")
+        run(INSIDE, "sh", "-ec", DOCKER + STEPS["copy-in"] + STEPS["restore"], input="")
+        assert set(run(*shell, list_keys, input="").splitlines()) == keys
+        assert "acme" in run(*command, "tenant", "list", input="")
         run(*compose, "down")
 
 

@@ -169,8 +169,12 @@ def _switch_user(user: str) -> None:
         os.initgroups(user, account.pw_gid)
         os.setgid(account.pw_gid)
         os.setuid(account.pw_uid)
-    except (KeyError, OSError):
-        sys.exit(f"postseal: Cannot switch to the user {user!r}. Check POSTSEAL_USER, and run the command as root.")
+    except KeyError:
+        sys.exit(f"postseal: The user {user!r} does not exist. Check POSTSEAL_USER.")
+    except OSError:  # In a container, even root may lack the capability.
+        sys.exit(
+            f"postseal: Cannot switch to the user {user!r}. Run the command as that user, or as an unconfined root."
+        )
     os.environ.update(HOME=account.pw_dir, USER=user, LOGNAME=user)
 
     def refuse_programs(event: str, arguments: tuple[Any, ...]) -> None:
