@@ -193,7 +193,8 @@ class Device:
         At its end, the call waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
         If another sync is running, the call succeeds once these events are sent. It raises Busy if the other sync
-        sends none of them for `retry_for_s`, or for 30 s if that is longer.
+        sends none of them for `retry_for_s`, or for 30 s if that is longer. It also raises Busy to make way for an
+        enrolment or a recovery that has waited for 10 s.
         The report counts only the events that this call has sent.
         If the device is known to be retired or its key is refused, `blocked` also has the projects without events.
         """

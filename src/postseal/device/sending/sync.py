@@ -35,7 +35,7 @@ from postseal.device.storage.database import Unrepairable
 from postseal.device.storage.files import stamp
 from postseal.device.storage.home import Home
 from postseal.device.storage.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Reason, Unreachable
+from postseal.errors import Busy, DeviceError, HomeUnusable, OutboxFull, Reason, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 
 POLL_S: Final = 0.2  # How long a project waits for a slow job of another project before it starts its own.
@@ -43,6 +43,7 @@ ROUND_S: Final = 2.0  # How often a long sync updates the status and starts the 
 FOLLOW_S: Final = 1.0  # How often a sync that waits for another counts its events. There may be a million.
 MIN_LOCK_WAIT_S: Final = 30.0  # On a slow link, one request of a healthy sync can take this long.
 LINGER_S: Final = 5.0  # Long enough for a healthy sync to give way.
+MAX_AWAITED_S: Final = 10.0  # How long a sync keeps an enrolment or a recovery waiting. They give up after 30 s.
 HANG_S: Final = 300.0  # A job hangs if it is inactive for this long beyond its pause or its request's deadline.
 RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # The interval after a failed request, because a restore interrupts the service.
@@ -170,9 +171,14 @@ class Syncer:
         With `needed`, the sync sets `stop` after a round that leaves only other projects unfinished.
         With `follows`, the wait for the lock continues while another sync makes progress.
         """
-        report, locked_s, is_complete = SyncReport(), math.inf, False
+        report, locked_s, awaited_s, is_complete = SyncReport(), math.inf, math.inf, False
 
         def on_round(unfinished: set[Sender], is_delivering: bool) -> None:
+            nonlocal awaited_s
+            awaited_s = min(awaited_s, time.monotonic()) if self._home.is_locked("reconfiguring") else math.inf
+            if time.monotonic() - awaited_s >= MAX_AWAITED_S:
+                problem = "the upload has made way for an enrolment or a recovery of this device"
+                raise Busy(problem, advice="The next sync sends the pending events.")
             self._show_progress(report, is_delivering=is_delivering)
             upkeep()
             if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
