@@ -281,6 +281,51 @@ def test_projects_that_fail_differently_share_their_advice(plane: Plane, device:
     )
 
 
+def test_a_request_that_hangs_does_not_keep_an_enrolment_waiting(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: `init` failed for as long as a gateway held one project's uploads."""
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(sync, "MAX_AWAITED_S", 0)
+    monkeypatch.setattr(sync, "ROUND_S", 0.02)
+    hangs, may_end = threading.Event(), threading.Event()
+
+    def hang(request: bytes) -> bytes | None:
+        if projects_in(request) and not may_end.is_set():
+            hangs.set()
+            may_end.wait(600)
+            return b""
+        return None
+
+    send(device, 1, project="apollo")
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        try:
+            with device.connected():
+                until(hangs.is_set)
+                with device._home.pause_syncing():
+                    may_end.set()
+                until(lambda: plane.cursor("sensor", "apollo") == (1, 1))
+        finally:
+            may_end.set()
+
+
+def test_a_rotation_that_a_gateway_blocks_does_not_hide_a_revocation(plane: Plane, device: Device):
+    def block_rotation(request: bytes) -> bytes | None:
+        return FORBIDDEN if request.split()[1] == b"/v1/device/keys" else None
+
+    send(device, 1, project="apollo")
+    with listening(between(plane.url, block_rotation)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            device.rotate_key()
+        plane.revoke_key(read_identity(device._store).keyid)
+        with pytest.raises(Unreachable):
+            device.sync(retry_for_s=0)
+    [sending] = [str(each) for each in device.status().conditions if each.subject == "sending"]
+    assert ("key was revoked" in sending, "/v1/device/keys" in sending, "--add-key" in sending) == (True, True, True)
+
+
 def test_a_sync_does_not_wait_for_a_later_event_that_hangs(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

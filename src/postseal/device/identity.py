@@ -22,6 +22,7 @@ from postseal.device.network.responses import (
     HiddenRefusal,
     Response,
     advise_on_request,
+    naming_request,
 )
 from postseal.device.storage.files import read_file, stamp
 from postseal.device.storage.home import Home
@@ -417,7 +418,7 @@ class Renewer:
                     renew(read_identity(self._store))  # Another process may have renewed it meanwhile.
                 conditions.clear(f"renewal of the {name}")
             except DeviceError as error:
-                context = f"the device's {name} is not renewed yet, and the current one stays in use"
+                context = f"the device's {name} is not renewed yet"
                 conditions.report_error(f"renewal of the {name}", error, context)
             finally:
                 self._retry_at_s = time.monotonic() + RENEWAL_RETRY_S
@@ -482,7 +483,7 @@ class Renewer:
         if reason in KEY_PROBLEMS and read_identity(self._store).rotating and not self._home.is_read_only():
             with self._home.lock("renewing", stop) as is_locked, suppress(OutboxFull, HomeUnusable, NotEnrolled):
                 if is_locked:
-                    self._finish_rotation(read_identity(self._store))
+                    self._finish_rotation_after(KEY_PROBLEMS[reason])
                 return True
         if reason != Reason.KEY_UNKNOWN:
             return False
@@ -492,6 +493,16 @@ class Renewer:
             identity = read_identity(self._store)
             return not is_locked or self._register_after_restore(self._keys.find(identity.keyid), identity)
         return False
+
+    def _finish_rotation_after(self, refusal: str) -> None:
+        """Keep the `refusal` in the error, because a new code helps even if the rotation stays blocked."""
+        try:
+            with naming_request("POST /v1/device/keys"):
+                self._finish_rotation(read_identity(self._store))
+        except Unreachable as error:
+            problem = f"{refusal}, and its replacement cannot be registered: {error.problem}"
+            advice = f"{error.advice} If that does not help: {NEW_CODE}".lstrip()
+            raise Unreachable(problem, error.retry_after_s, advice, code=error.code) from None
 
     def _register_after_restore(self, key: SigningKey, identity: Identity, *other_keyids: str) -> bool:
         """Return whether the service accepts `key` with the signature of `other_keyids` or of an earlier key."""
