@@ -487,7 +487,7 @@ def _view(delivery: Document) -> View:
     hidden = ("tenant", "stream", "attempts", "attemptLimit", "isNats")
     record = {name: value for name, value in delivery.items() if value is not None and name not in hidden}
     attempts, code = delivery["attempts"], delivery["code"]
-    last = attempts[-1] if attempts else {}  # A refunded attempt is not listed, so this may be an earlier one.
+    last: Document = attempts[-1] if attempts else {}  # This may be an earlier attempt: refunded ones are not listed.
     status = last.get("status") if (last.get("attempt"), last.get("code")) == (delivery["attempt"], code) else None
     advice = advise(code, status, is_nats=bool(delivery.get("isNats")))
     if delivery["state"] == "dead":
