@@ -459,10 +459,13 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 RETURNING url <> %(url)s
 """
 # This does not set `too_large_at`, because one large event can reduce the batch to a single item.
+# The 413 is recorded only to explain a pause. BACK_OFF would take it for a failed attempt.
 SHRINK: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2),
-    last_code = %(code)s, last_status = %(status)s, retry_at = now() + make_interval(secs => nullif(%(delay_s)s, 0))
+    retry_at = now() + make_interval(secs => nullif(%(delay_s)s, 0)),
+    last_code = CASE WHEN %(delay_s)s > 0 THEN %(code)s ELSE last_code END,
+    last_status = CASE WHEN %(delay_s)s > 0 THEN %(status)s ELSE last_status END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # Throttling does not mark the webhook as failing if the pause ends within ten minutes of the last accepted batch.
@@ -523,7 +526,7 @@ async def settle(
         is_quick_retry = was_quick and 0 < lease.failures < HALVING_FAILURES
         next_items = RETRY_GROWTH * items if is_quick_retry else items + 1 + items // 10
         await connection.execute(ADVANCE, values | {"next_items": next_items})
-        return False if items else None  # The filters may have left nothing to send.
+        return False
     if await (await connection.execute(RELEASE_IF_MOVED, values)).fetchone() == (True,):
         return None
     values["delay_s"] = requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)

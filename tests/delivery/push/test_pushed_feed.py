@@ -562,14 +562,25 @@ async def test_a_pause_after_a_413_shows_its_cause(project: Project):
     assert (await project.status()).last_status == 413
 
 
-async def test_a_batch_that_the_filter_empties_is_not_logged_as_a_recovery(project: Project):
+async def test_a_413_and_one_database_fault_do_not_show_as_failing(project: Project, monkeypatch: pytest.MonkeyPatch):
+    async with receiving(response(413)) as receiver:
+        await project.create(receiver)
+        assert await project.pusher.once() == 1
+        monkeypatch.setattr("postseal.feed.pusher.FeedReader.read", Mock(side_effect=Unavailable()))
+        assert await project.pusher.once() == 1
+    status = await project.status()
+    assert (status.last_code, status.failing_since_ms) == ("sender_failed", None)
+
+
+async def test_the_log_shows_that_a_batch_without_items_has_ended_a_failure(project: Project):
+    """The next success logs nothing, so the webhook would seem to fail forever."""
     async with receiving(response(500)) as receiver:
         await project.create(receiver, kind="task-status")
         with as_owner(project.access) as owner:
             owner.execute("UPDATE webhooks SET failing_since = now()")
         with capture_logs() as logged:
             assert await project.pusher.once() == 1
-    assert (receiver.requests, logged) == ([], [])
+    assert (receiver.requests, [each["event"] for each in logged]) == ([], ["destinations_recovered"])
 
 
 async def test_a_seek_past_the_refused_events_ends_the_alert(project: Project):
