@@ -586,17 +586,46 @@ def test_a_used_up_fleet_code_can_be_revoked(site: ConsoleSite, bare: Tenant):
     assert site.sign_in().get(bare.base + "enrolment").find(r"revoke_fleet_code\?fleet=(\w+)") == ["fans"]
 
 
-def test_a_webhook_that_waits_for_retry_after_is_shown_as_paused(site: ConsoleSite, tenant: Tenant):
-    """The console showed only failing webhooks, and one 429 is not a failure yet."""
+@pytest.mark.parametrize(("failures", "status"), [(1, 429), (0, 413)])
+def test_a_webhook_that_waits_for_retry_after_is_shown_as_paused(
+    site: ConsoleSite, tenant: Tenant, failures: int, status: int
+):
+    """The console showed only failing webhooks. One 429 is not a failure yet, and a 413 is not even counted."""
     tenant.sql(
-        "UPDATE webhooks SET failures = 1, last_code = 'status_429', last_status = 429, retry_at = now() + '1 h'"
-        " WHERE tenant = %s"
+        f"UPDATE webhooks SET failures = {failures}, last_code = 'status_4xx', last_status = {status},"  # noqa: S608
+        " retry_at = now() + '1 h' WHERE tenant = %s"
     )
     visitor = site.sign_in()
     assert "Webhook lake is paused" in visitor.get(tenant.base + "now").text
     page = visitor.get(tenant.base + "events/subscriptions")
-    assert [text for text in ("Paused", "HTTP 429", "Send now") if text not in page.text] == []
+    assert [text for text in ("Paused", f"HTTP {status}", "Send now") if text not in page.text] == []
     assert page.find(r'data-label="Next attempt">\s*<time')
+
+
+def test_the_list_does_not_show_the_status_of_an_earlier_attempt(site: ConsoleSite, tenant: Tenant):
+    tenant.sql("UPDATE queue SET stage = 'retry', attempt = 1, code = 'status_4xx' WHERE tenant = %s")
+    tenant.sql(
+        "INSERT INTO attempts (tenant, stream, sequence, attempt, code, status)"
+        " SELECT tenant, stream, sequence, attempt, code, 404 FROM queue WHERE tenant = %s"
+    )
+    visitor = site.sign_in()
+    assert "HTTP 404" in visitor.get(tenant.base + "deliveries").text
+    tenant.sql("UPDATE queue SET attempt = 2 WHERE tenant = %s")  # A refunded attempt has no row.
+    assert "HTTP 404" not in visitor.get(tenant.base + "deliveries").text
+
+
+def test_no_page_gives_advice_about_http_for_a_nats_url(site: ConsoleSite, tenant: Tenant):
+    tenant.sql("UPDATE settlements SET code = 'address_refused' WHERE tenant = %s AND state = 'dead'")
+    tenant.sql("UPDATE attempts SET code = 'address_refused', status = NULL WHERE tenant = %s")
+    for table in ("destination_health", "webhooks"):
+        tenant.sql(f"UPDATE {table} SET failing_since = now(), last_code = 'address_refused' WHERE tenant = %s")  # noqa: S608
+    visitor = site.sign_in()
+    dead = visitor.get(tenant.base + "deliveries?state=dead").find(r'href="[^"]+/(deliveries/[^"]+)"')[0]
+    paths = ["now", "deliveries?state=dead", dead, "destinations", "destinations/orders", "events/subscriptions"]
+    assert [path for path in paths if not visitor.get(tenant.base + path).find("allowed_cidrs")] == []
+    for table in ("destinations", "webhooks"):
+        tenant.sql(f"UPDATE {table} SET url = 'nats:orders' WHERE tenant = %s AND url IS NOT NULL")  # noqa: S608
+    assert [path for path in paths if visitor.get(tenant.base + path).find("allowed_cidrs")] == []
 
 
 def test_a_failing_webhook_is_listed_once(site: ConsoleSite, tenant: Tenant):

@@ -58,6 +58,7 @@ class DeliveryRow(Struct):
     matches: bool | None
     ordinal: int
     stream: int
+    is_nats: bool | None
     status: int | None
 
 
@@ -65,7 +66,7 @@ class DeliveryRow(Struct):
 # order of the scan, so the statement stops as soon as the page is full.
 _PAGE: LiteralString = """
 SELECT *, (
-    SELECT CASE WHEN a.code = scanned.code THEN a.status END FROM attempts a
+    SELECT CASE WHEN (a.attempt, a.code) = (scanned.attempt, scanned.code) THEN a.status END FROM attempts a
     WHERE a.tenant = %(tenant)s AND a.stream = scanned.stream AND a.sequence = scanned.sequence
     ORDER BY a.attempt DESC LIMIT 1
 ) AS status
@@ -81,7 +82,7 @@ FROM (
            AND (%(state)s::text IS NULL OR replace({state}, 'delivering', 'pending') = %(state)s)
            AND (%(code)s::text IS NULL OR coalesce(s.code, q.code) = %(code)s)
            AND (%(search)s::text IS NULL OR v.idempotency_key = %(search)s) AS matches,
-           row_number() OVER (ROWS UNBOUNDED PRECEDING) AS ordinal, w.stream
+           row_number() OVER (ROWS UNBOUNDED PRECEDING) AS ordinal, w.stream, starts_with(d.url, 'nats:') AS is_nats
     FROM ({scan} LIMIT %(max_scanned)s) AS w (stream, sequence, at)
     CROSS JOIN LATERAL (SELECT * FROM destinations WHERE {same_stream}) AS d
     CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE {same_delivery}) AS v
@@ -149,6 +150,7 @@ class Group(Struct):
     destination: str
     code: str | None
     count: int
+    is_nats: bool | None
 
 
 class Tally(Struct):
@@ -160,7 +162,7 @@ class Tally(Struct):
 
 
 _TALLY_DEAD: LiteralString = """
-SELECT d.destination, w.code, w.count
+SELECT d.destination, w.code, w.count, starts_with(d.url, 'nats:') AS is_nats
 FROM (
     SELECT stream, code, count(*) FROM (
         SELECT stream, code FROM settlements WHERE tenant = %(tenant)s AND state = 'dead' AND {scope}

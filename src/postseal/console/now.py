@@ -154,7 +154,7 @@ async def page(visit: Visit, query: NowQuery) -> Page:
         refusals=[each for each in totals.most_common() if each[0] in EVENTS[-1].outcomes],
         alerts=await visit.fetch(Alert, FIRING, kinds=ALERT_KINDS, projects=projects),
         alerts_problem=alert_status and alert_status.problem,
-        webhooks=[each for each in webhooks.items if each.failing_since_ms or each.failures],
+        webhooks=[each for each in webhooks.items if each.failing_since_ms or each.failures or each.retry_at_ms],
         failing=await destinations.search(visit, destinations.DestinationQuery("failing")),
         dead=await deliveries.tally_dead(visit),
         pending=await deliveries.tally_pending(visit),
