@@ -660,8 +660,9 @@ async def test_sender_names_both_size_limits(broker: Broker, client: Client):
             assert re.search("max_payload.*max_msg_size", str(failed.advice))
 
 
-async def test_sender_notices_a_raised_size_limit(broker: Broker, client: Client):
-    """Regression: the open connection kept the old limit, so the delivery used up its attempts."""
+async def test_sender_notices_a_raised_size_limit(broker: Broker, client: Client, monkeypatch: pytest.MonkeyPatch):
+    """The broker does not tell an open connection, so the pool must replace old ones."""
+    monkeypatch.setattr("postseal.delivery.push.connections.MAX_AGE_S", 0)
     await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
     large = push("a", body=bytes(client.max_payload))
     async with configured_sender(Settings(nats_url=broker.url), 1) as sender:

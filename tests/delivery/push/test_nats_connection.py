@@ -65,6 +65,15 @@ async def test_each_tenant_has_its_own_connection_within_the_limit(monkeypatch: 
 
 
 @pytest.mark.anyio
+async def test_oversized_messages_stay_within_the_limit_of_connections(monkeypatch: pytest.MonkeyPatch):
+    connect = AsyncMock(return_value=Mock(close=AsyncMock(), flush=AsyncMock(), max_payload=4096))
+    monkeypatch.setattr(broker, "connect", connect)
+    async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 1) as sender:
+        results = await asyncio.gather(*(sender.send(to("nats:orders", body=bytes(4096))) for _ in range(20)))
+    assert ({each.status for each in results}, connect.call_count) == ({413}, 1)
+
+
+@pytest.mark.anyio
 async def test_each_new_cause_of_an_outage_is_logged_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log had only the class of the first error, which was `Error` for a wrong password."""
 

@@ -36,7 +36,10 @@ MESSAGE_TOO_LARGE, STORE_FAILED, STREAM_SEALED = 10054, 10077, 10109
 _TOO_LARGE = AttemptResult(
     Code.STATUS_4XX,
     status=HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-    advice="The message is too large. Raise max_payload for the broker and the account, or the stream's max_msg_size.",
+    advice=(
+        "The message is too large. Raise max_payload for the broker and the account, or the stream's max_msg_size. "
+        "A new max_payload takes effect once the worker reconnects, which usually takes less than a minute."
+    ),
 )
 
 
@@ -99,10 +102,7 @@ class NatsSender:
         client = None
         try:
             async with asyncio.timeout(self._timeout_s), self._using(request.tenant) as client:
-                if _fits(request, client):
-                    result = await self._publish(client, request, target[1])
-                else:
-                    result = await self._publish_large(request, target[1])
+                result = await self._publish(client, request, target[1])
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             advice = f"NATS cannot be used, because {broker.describe(error)}."
             code = Code.SEND_TIMEOUT if client and isinstance(error, TimeoutError) else Code.CONNECT_FAILED
@@ -132,25 +132,19 @@ class NatsSender:
     async def _connect(self) -> "Client":
         return await broker.connect(self._url, max_message_bytes=MAX_ACK_BYTES, tls=self._tls)
 
-    async def _publish_large(self, request: PushRequest, name: str) -> AttemptResult:
-        """Use a new connection, because the broker does not tell an open one that its limit was raised."""
-        client = await self._connect()
-        try:
-            await client.flush()  # An account's limit arrives just after the login.
-            return await self._publish(client, request, name) if _fits(request, client) else _TOO_LARGE
-        finally:
-            await broker.close(client)
-
     async def _publish(self, client: "Client", request: PushRequest, name: str) -> AttemptResult:
         from nats.js.errors import APIError, NoStreamResponseError  # noqa: PLC0415 - the library is optional
 
         # A dot would put tenant `a.b` inside the subjects of tenant `a`. No id contains a tilde.
         tenant, project = request.tenant.replace(".", "~"), request.project.replace(".", "~")
         stream, prefix = f"POSTSEAL_DELIVERIES_{tenant}", f"postseal.deliveries.{tenant}"
-        subject, headers = f"{prefix}.{project}.{name}", _headers(request)
+        headers = {"Nats-Msg-Id": str(request.delivery), "Content-Type": request.media_type, **request.signature}
+        header_bytes = LIBRARY_HEADER_BYTES + sum(len(f"{key}: {value}\r\n") for key, value in headers.items())
+        if header_bytes + len(request.body) > client.max_payload:  # The broker would close the connection.
+            return _TOO_LARGE
         try:
             ack = await client.jetstream().publish(
-                subject, request.body, timeout=self._timeout_s, stream=stream, headers=headers
+                f"{prefix}.{project}.{name}", request.body, timeout=self._timeout_s, stream=stream, headers=headers
             )
         except (APIError, NoStreamResponseError) as error:
             error_code = error.err_code if isinstance(error, APIError) else None
@@ -177,16 +171,6 @@ class NatsSender:
             )
             return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
         return AttemptResult()
-
-
-def _headers(request: PushRequest) -> dict[str, str]:
-    return {"Nats-Msg-Id": str(request.delivery), "Content-Type": request.media_type, **request.signature}
-
-
-def _fits(request: PushRequest, client: "Client") -> bool:
-    """Whether the message is within the connection's limit. The broker closes a connection that exceeds it."""
-    header_bytes = LIBRARY_HEADER_BYTES + sum(len(f"{key}: {value}\r\n") for key, value in _headers(request).items())
-    return header_bytes + len(request.body) <= client.max_payload
 
 
 def configured_sender(settings: Settings, max_connections: int) -> HttpSender | NatsSender:
