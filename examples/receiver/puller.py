@@ -98,6 +98,8 @@ while True:
         with error, suppress(*BAD_RESPONSE):
             problem = dict(json.load(error))
         number = problem.get("highest", number)  # After `claim_repeated`, for example if the clock was set back.
+        if problem.get("reason") == "request_invalid":  # A repeat would fail too, and block all later claims.
+            settlements = []
         log.warning("retrying after %s %s", error, problem.get("detail", ""))
         time.sleep(1 if "highest" in problem else 5)
     except BAD_RESPONSE as error:

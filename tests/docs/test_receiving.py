@@ -306,7 +306,8 @@ def test_the_puller_survives_a_redirect_and_keeps_its_credential(tmp_path: Path)
 def test_the_puller_pauses_after_an_empty_claim_and_repeats_a_failed_settlement(tmp_path: Path):
     item = {"project": "apollo", "sequence": 1, "attempt": 1, "token": "t", "envelope": json.loads(envelope(1))}
     # The third response asks for a new claim number, after which the puller pauses for only a second.
-    responses = [(200, {"items": []}), (200, {"items": [item]}), (409, {"highest": 1}), (200, {})]
+    responses = [(200, {"items": []}), (200, {"items": [item]}), (409, {"highest": 1})]
+    responses += [(400, {"highest": 1, "reason": "request_invalid"}), (200, {"items": []})]
     requests: list[tuple[str, float]] = []
 
     class Service(BaseHTTPRequestHandler):
@@ -323,7 +324,7 @@ def test_the_puller_pauses_after_an_empty_claim_and_repeats_a_failed_settlement(
             for _ in responses:
                 service.handle_request()
     calls, times_s = zip(*requests, strict=True)
-    assert calls == ("claim", "claim", "settle", "settle")
+    assert calls == ("claim", "claim", "settle", "settle", "claim")  # An invalid settlement is not repeated.
     assert times_s[1] - times_s[0] >= 1
 
 
