@@ -326,7 +326,7 @@ class RequestLost(Unreachable):
 
 
 class Busy(Unreachable):
-    """Another process of this device is running the same operation."""
+    """Another process of this device is running the same operation, or is enrolling the device."""
 
 
 def require_type(expected: type | UnionType, description: str, **arguments: object) -> None:
