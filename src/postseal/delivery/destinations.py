@@ -730,7 +730,7 @@ def _advise(result: AttemptResult, url: str, *, is_local: bool) -> str | None:
         return result.advice
     if result.ours and result.code is Code.TLS_FAILED:
         return "check the receiver's certificate chain, and the server's clock and ca_file, which is read at startup"
-    is_our_fault = result.ours and result.code in (Code.CONNECT_FAILED, Code.STATUS_3XX, Code.STATUS_4XX)
+    is_our_fault = result.ours and (result.code is Code.CONNECT_FAILED or result.status is not None)
     return _CHECK_THE_SERVER if is_our_fault else None
 
 

@@ -25,6 +25,7 @@ from receivers import (
 from structlog.testing import capture_logs
 
 from certificates import Authority, make_authority
+from postseal.delivery import destinations
 from postseal.delivery.push import connections
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from until import LoopClock, until_async
@@ -79,6 +80,36 @@ async def test_a_refusal_inside_a_tunnel_is_our_fault_if_squid_denies_access(
     ):
         result = await push("https://a.example/", proxy=proxy.origin, ca_file=authority.file)
     assert (result.status, result.ours) == (403, is_ours)
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        ("ERR_DNS_FAIL 0", "name servers"),
+        ("ERR_CANNOT_FORWARD 0", "name servers"),
+        ("ERR_SOCKET_FAILURE 24", "proxy's log"),
+        ("ERR_CONNECT_FAIL 101", "no route"),
+        ("ERR_CONNECT_FAIL 111", ""),
+        ("ERR_ZERO_SIZE_OBJECT 0", ""),
+    ],
+)
+async def test_a_fault_of_an_inspecting_squid_costs_no_attempt(authority: Authority, error: str, advice: str):
+    async with (
+        receiving(response(503, f"X-Squid-Error: {error}"), tls=authority.serving("DNS:a.example")) as receiver,
+        receiving(tunnel(receiver.port)) as proxy,
+    ):
+        result = await push("https://a.example/", proxy=proxy.origin, proxy_resolves=True, ca_file=authority.file)
+    assert (result.status, result.ours) == (503, bool(advice))
+    assert advice in str(result.advice)
+    assert ("server's proxy" in str(destinations._advise(result, "https://a.example/", is_local=False))) == bool(advice)
+
+
+@pytest.mark.parametrize("url", ["https://a.example/", "http://a.example/", "https://127.0.0.1/"])
+async def test_tinyproxys_failure_to_connect_to_a_name_costs_no_attempt(url: str):
+    """Tinyproxy sends the same response after a failed lookup and after a refused connection."""
+    async with receiving(response(500, "Server: tinyproxy/1.11.1")) as proxy:
+        result = await push(url, proxy=proxy.origin, proxy_resolves=True)
+    assert (result.code, result.ours) == (Code.CONNECT_FAILED, "a.example" in url)
 
 
 @pytest.mark.parametrize(

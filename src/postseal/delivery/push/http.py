@@ -39,7 +39,7 @@ from postseal.delivery.push.proxy import (
     ReceiverSilent,
     ReceiverUnreachable,
     check_proxy_response,
-    is_denied_by_squid,
+    explain_tunnelled_fault,
     resolve_proxy,
 )
 from postseal.delivery.push.responses import NoResponse, ResponseTooLarge
@@ -329,12 +329,11 @@ class HttpSender:
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
         response = await connection.request(head.encode() + request.body)
         result = classify_response(response.status, response.headers, self._now())
-        if is_relayed and result.retry_after_s is None:  # Waiting is right, whichever proxy has asked for it.
-            check_proxy_response(response, connection.origin)
-        elif self.pool.proxy and result.retry_after_s is None and is_denied_by_squid(response):
-            # A proxy that inspects TLS sends its refusal inside the tunnel.
-            advice = "Squid denies the request. Check the rules of the egress proxy, and of the receiver's own proxy."
-            result = replace(result, ours=True, advice=advice)
+        if self.pool.proxy and result.retry_after_s is None:  # Waiting is right, whichever proxy has asked for it.
+            if is_relayed:
+                check_proxy_response(response, connection.origin)
+            elif advice := explain_tunnelled_fault(response, connection.origin):
+                result = replace(result, ours=True, advice=advice)
         self._record(attempt, response.status)
         return result
 

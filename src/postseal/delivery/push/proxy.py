@@ -13,6 +13,7 @@ PROXY_MAX_STALE_S = 600.0
 """How long the proxy's last known addresses are used if its lookup is slow or fails."""
 PROXY_DOWN = "The proxy is unavailable or does not respond. Check the proxy, its connection limit and egress_proxy."
 
+_FAILING = "The proxy is failing or overloaded (status {}). Check the proxy's log."
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
     403: "Allow the receiver in the proxy's rules.",
     429: "Raise its rate limit.",
@@ -61,10 +62,31 @@ async def resolve_proxy(proxy: Origin) -> list[str]:
         raise ProxyLookupFailed(advice) from None
 
 
-def is_denied_by_squid(response: Response) -> bool:
+def _is_denied_by_squid(response: Response) -> bool:
     """Whether a rule of Squid has refused the request. The rule can choose the status, such as a redirect."""
     is_failure = response.status >= HTTPStatus.MULTIPLE_CHOICES
     return is_failure and bool(_DENIAL.search(response.headers.get("x-squid-error", "")))
+
+
+def _find_own_fault(error: str, status: int, origin: Origin) -> ProxyFailed | None:
+    """Return the fault that an error of X-Squid-Error or Proxy-Status describes, unless it is the receiver's."""
+    # Some versions of Squid report a failed lookup as having no destination to forward to.
+    if _DNS_ERROR.match(error) or (origin.address is None and error.startswith("ERR_CANNOT_FORWARD")):
+        return ProxyLookupFailed("The proxy cannot resolve the receiver. Check the URL and the proxy's name servers.")
+    if _OWN_ERROR.match(error):
+        return ProxyFailed(_FAILING.format(status))
+    if _ROUTE_ERROR.match(error):
+        return ProxyHasNoRoute("The proxy has no route to the receiver. Check the URL and the proxy's network.")
+    return None
+
+
+def explain_tunnelled_fault(response: Response, origin: Origin) -> str | None:
+    """Return the advice if a Squid that inspects TLS reports its own refusal or fault inside the tunnel."""
+    if _is_denied_by_squid(response):
+        return "Squid denies the request. Check the rules of the egress proxy, and of the receiver's own proxy."
+    error = response.headers.get("x-squid-error", "") if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR else ""
+    fault = _find_own_fault(error, response.status, origin)
+    return str(fault) if fault else None
 
 
 def check_proxy_response(response: Response, origin: Origin) -> None:
@@ -78,24 +100,25 @@ def check_proxy_response(response: Response, origin: Origin) -> None:
     is_connect = origin.tls
     marker = re.search(r";\s*error=(\w*)", headers.get("proxy-status", ""))
     error = headers.get("x-squid-error", marker[1] if marker else "")
-    is_marked = error or headers.get("server", "").startswith("tinyproxy")
+    is_tinyproxy = headers.get("server", "").startswith("tinyproxy")
+    is_marked = error or is_tinyproxy
     if not (is_connect or is_marked or status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
         return
     if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
         return  # The receiver's own proxy has probably sent this.
-    if fix := _FIX_BY_REFUSAL.get(status) or (is_denied_by_squid(response) and _FIX_BY_REFUSAL[HTTPStatus.FORBIDDEN]):
+    if fix := _FIX_BY_REFUSAL.get(status) or (_is_denied_by_squid(response) and _FIX_BY_REFUSAL[HTTPStatus.FORBIDDEN]):
         if status == HTTPStatus.FORBIDDEN and origin.address is not None:
             fix += " If they allow names only, set egress_proxy_resolves."
         raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). {fix}")
     if not is_connect and status < HTTPStatus.INTERNAL_SERVER_ERROR:
         return
-    # Some versions of Squid report a failed lookup as having no destination to forward to.
-    if _DNS_ERROR.match(error) or (origin.address is None and error.startswith("ERR_CANNOT_FORWARD")):
-        raise ProxyLookupFailed("The proxy cannot resolve the receiver. Check the URL and the proxy's name servers.")
-    if _OWN_ERROR.match(error) or (status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers):
-        raise ProxyFailed(f"The proxy is failing or overloaded (status {status}). Check the proxy's log.")
-    if _ROUTE_ERROR.match(error):
-        raise ProxyHasNoRoute("The proxy has no route to the receiver. Check the URL and the proxy's network.")
+    if fault := _find_own_fault(error, status, origin):
+        raise fault
+    if status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers:
+        raise ProxyFailed(_FAILING.format(status))
+    if is_tinyproxy and status == HTTPStatus.INTERNAL_SERVER_ERROR and origin.address is None:
+        # A failed lookup gets the same response as a refused connection.
+        raise ProxyFailed("The proxy cannot resolve or reach the receiver. Check the proxy's log and the receiver.")
     names_receiver = _CONNECT_ERROR.match(error) or _TRANSFER_ERROR.match(error)
     if is_connect and not (names_receiver if error else status in _UNREACHABLE_STATUSES):
         raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). Check the proxy's log.")
