@@ -557,6 +557,17 @@ async def test_a_move_finishes_although_it_cannot_print_its_progress(cells: Cell
     assert (await moving.wait(), cells.active()) == (0, [cells.target])
 
 
+@pytest.mark.parametrize(("number", "table"), [(0, "fences"), (1, "fences"), (1, "payloads")])
+async def test_a_move_names_the_cell_whose_disk_is_full(cells: Cells, tmp_path: Path, number: int, table: str) -> None:
+    cell = (cells.source, cells.target)[number]
+    execute(cell, "CREATE FUNCTION public.fill() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END'")
+    execute(cell, f"CREATE TRIGGER fill BEFORE INSERT ON {table} EXECUTE FUNCTION public.fill()")
+    failed = await run_command(cells.source, "move", *target_options(cells, tmp_path))
+    execute(cell, "DROP FUNCTION public.fill CASCADE")
+    assert "disk is full" in failed.stderr
+    assert re.findall(r"error is in cell (\d)", failed.stderr) == [str(number)]
+
+
 async def test_an_abort_needs_the_evidence_of_the_right_target(cells: Cells, target: Access) -> None:
     await cells.stop_at("activated")
     execute(cells.source, "UPDATE fences SET state = 'leaving'")

@@ -147,8 +147,11 @@ def _reporting_pause(message: str) -> Generator[None]:
     try:
         with explaining_interruption(lambda: say(message)):
             yield
-    except (Unavailable, ServerSilent, psycopg.Error):
+    except (Unavailable, ServerSilent):
         say(message)
+        raise
+    except psycopg.Error as error:
+        say(" ".join([message, *getattr(error, "__notes__", [])]))  # See `Cell.naming_errors`.
         raise
 
 

@@ -9,8 +9,8 @@ import hmac
 import secrets
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, LiteralString
 
@@ -83,17 +83,28 @@ class Cell:
         # This cursor sends one protocol message. An ordinary one sends several, and if the client freezes between
         # them, no server timeout ends the session.
         cursor = psycopg.AsyncClientCursor(self.connection)
-        await cursor.execute(statement, {"tenant": self.tenant, **parameters})
+        with self.naming_errors():
+            await cursor.execute(statement, {"tenant": self.tenant, **parameters})
         return await cursor.fetchall() if cursor.description else []
 
     @asynccontextmanager
     async def transaction(self, begin: LiteralString = BEGIN) -> AsyncGenerator[None]:
         """Commit the block, or raise Unavailable. After any exception, the session must end."""
-        with CommitWitness(self.connection) as witness:
+        with self.naming_errors(), CommitWitness(self.connection) as witness:
             await self.connection.execute(begin)
             yield
             with reporting_slow_commit():
                 witness.require_commit((await self.connection.execute("COMMIT")).statusmessage)
+
+    @contextmanager
+    def naming_errors(self) -> Generator[None]:
+        """Add a note with this cell's number to a database error, unless an inner block has named its cell."""
+        try:
+            yield
+        except psycopg.Error as error:
+            if not hasattr(error, "__notes__"):
+                error.add_note(f"The following error is in cell {self.number}.")
+            raise
 
 
 @asynccontextmanager

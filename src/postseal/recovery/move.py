@@ -563,8 +563,9 @@ async def _copy_table(source: Cell, target: Cell, table: str) -> None:
     write = sql.SQL("COPY {} FROM STDIN (HEADER MATCH)").format(name)
 
     async def load(chunk: bytearray) -> None:
-        async with target.connection.cursor().copy(write) as copy:
-            await copy.write(header + chunk)
+        with target.naming_errors():
+            async with target.connection.cursor().copy(write) as copy:
+                await copy.write(header + chunk)
 
     # Each chunk has its own COPY. The watchdog would end a COPY in the target that waits long for the source.
     async with source.connection.cursor().copy(read) as rows:
