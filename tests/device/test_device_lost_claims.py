@@ -170,6 +170,32 @@ def test_a_recovery_that_is_always_refused_ends_with_the_leases(
         assert device.receive(print).handled == 1
 
 
+@pytest.mark.parametrize("status", [401, 403, 404])
+@pytest.mark.parametrize("first_refused", [b'"renew"', b'"only":["apollo"]'], ids=["renewal", "download"])
+def test_a_gateway_that_refuses_every_request_beyond_the_lease_costs_no_attempt(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int, first_refused: bytes
+):
+    """Regression: the device blamed a filter for that one request, and gave up the command's lease."""
+    losses, is_refusing = [b""], threading.Event()
+
+    def refuse(request: bytes) -> bytes | None:
+        if is_refusing.is_set() or first_refused in request:
+            is_refusing.set()
+            return answer(f"{status} X", b"<html>")
+        return forward(plane.url, request) and losses.pop() if b'"wait"' in request and losses else None
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, refuse)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for passed_s in (0, 1_000):
+            pass_time(plane, monkeypatch, passed_s)
+            with pytest.raises(Unreachable, match=f"status {status}"):
+                device.receive(print)
+    set_url(device, plane.url)
+    assert device.receive(print).handled == 1
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+
+
 @pytest.mark.parametrize("status", [429, 503])
 def test_a_command_arrives_if_each_attempt_gets_one_request_through(plane: Plane, device: Device, status: int):
     """Regression: the recovery of the throttled claim always took that request."""

@@ -334,7 +334,7 @@ class Claims:
     def recover(self, paused: Container[str]) -> list[Download]:
         """Renew the leases of the lost claim, and return its downloads. Raises Unreachable if the claim stays lost.
 
-        Without a lost claim, do the same for the unfinished downloads whose projects are not in `paused`.
+        If there are none, do the same for the unfinished downloads whose projects are not in `paused`.
         """
         if lost := self.lost:
             listing = lost.listing if lost.listing and uptime_s() < lost.listing.last_start_s else self._renew(lost)
@@ -344,7 +344,8 @@ class Claims:
             firsts = {each.project: each for each in reversed(listing.omitted)}
             found = {project: Download(lost, first, ends_s, counts[project]) for project, first in firsts.items()}
             self.downloads |= found
-            return list(found.values())
+            if found:
+                return list(found.values())
         renewed: list[Download] = []
         for download in [each for project, each in self.downloads.copy().items() if project not in paused]:
             try:
@@ -374,10 +375,14 @@ class Claims:
         return self.list_leases(lost.request["token"], renew=False)
 
     def _is_service_down(self, http: HttpClient) -> bool:
+        """Whether other requests fail too. A gateway may refuse all of them for a while, or only certain paths."""
         try:
-            return http.get("/v1/keys").reason == Reason.UNAVAILABLE
+            with suppress(HiddenRefusal):
+                return http.get("/v1/keys").reason == Reason.UNAVAILABLE
+            outdated = {"number": 1, "only": list[str](), "wait": 0}  # This claim supersedes no other.
+            return self.post(CLAIM_PATH, outdated, http=http).reason == Reason.UNAVAILABLE
         except Unreachable as error:
-            return not isinstance(error, HiddenRefusal)
+            return not isinstance(error, HiddenConflict)
 
     def download(self, download: Download, http: HttpClient) -> Claim | None:
         """Repeat the lost claim for one project. Return None if a later call must continue, or no lease is left.
