@@ -335,6 +335,17 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
     assert "asyncio.run" in caplog.text
 
 
+def test_a_handler_that_returns_an_awaitable_loses_no_delivery(plane: Plane, device: Device):
+    """Regression: the command succeeded, although an object such as an async ORM's query runs only when awaited."""
+
+    class Query:
+        __await__ = Mock()
+
+    plane.deliver("sensor")
+    assert device.receive(lambda _: Query()).deferred == 1
+    assert (plane.states("sensor"), problems(device)) == (["pending"], {"commands of apollo": "handler_failed"})
+
+
 @pytest.mark.parametrize("future", [Future, partial(asyncio.Future, loop=Mock())], ids=["concurrent", "asyncio"])
 def test_a_handler_that_returns_a_future_is_not_repeated(plane: Plane, device: Device, future: Callable[[], object]):
     """The future's work has started, so each retry would start it again."""

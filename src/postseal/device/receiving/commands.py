@@ -120,9 +120,11 @@ def _describe_value(command: Command, value: Any) -> dict[str, Any]:
         return {}
     if isinstance(value, Reject):  # The handler has `return` in place of `raise`.
         raise value
+    # An awaitable that can be cancelled is a future. Its work has begun, and a retry would repeat that work.
+    is_lazy = hasattr(value, "__await__") and not hasattr(value, "cancel")
     if isinstance(value, Coroutine | Generator):
         value.close()
-    if isinstance(value, Coroutine | Generator | AsyncGenerator):  # The handler's body has not run.
+    if is_lazy or isinstance(value, Coroutine | Generator | AsyncGenerator):  # The handler's work has not begun.
         raise TypeError("the handler must be a plain function; wrap an async one: lambda c: asyncio.run(handle(c))")
     try:
         return {"value": msgspec.json.decode(encode_value(value))}
