@@ -161,6 +161,36 @@ def test_an_interrupted_call_supersedes_its_long_poll(plane: Plane, device: Devi
     assert read_number(plane) == [(numbers[0] + 1,)]
 
 
+@pytest.mark.parametrize("step", ["claim", "download"])
+@pytest.mark.parametrize("caller", ["application", "command"])
+def test_a_single_run_that_is_stopped_releases_the_command_in_transit(plane: Plane, home: Path, caller: str, step: str):
+    """Regression: the command lost an attempt, and blocked its project until the lease ended."""
+    run = f"Device({str(home)!r}).receive(print)"
+    if caller == "command":
+        run = f"own_device.run(['receive', '--exec', 'true', '--home', {str(home)!r}])"
+    code = f"""
+import signal, sys
+from postseal.cli import own_device
+from postseal.device import Device
+from postseal.device.receiving import claims
+from postseal.errors import RequestLost
+claims.STOP_WAIT_S = own_device.EXIT_WAIT_S = 600.0
+def post(claimer, path, document, wait_s=0, http=None, original=claims.Claims.post):
+    response = original(claimer, path, document, wait_s, http)
+    if b'"envelope"' in response.body:
+        if {step == "download"} and "wait" in document:
+            raise RequestLost("the connection broke")
+        signal.raise_signal(signal.SIGTERM)
+    return response
+claims.Claims.post = post
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+{run}
+"""
+    plane.deliver("sensor")
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 143
+    assert plane.query("SELECT stage, attempt_limit FROM queue WHERE tenant = %s") == [("fresh", 9)]
+
+
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
 def test_a_terminated_command_supersedes_its_long_poll(plane: Plane, home: Path, stop_signal: int):
     """Regression: the signal's handler ended the process at once."""

@@ -514,7 +514,7 @@ class _Receiver(Device):
                 if subject.startswith(("receiving", *RECEIVE_SUBJECTS)):
                     say(str(condition).replace(RETRIES, NEXT_RUN_RETRIES))
             if not exec_handler.is_running():
-                self._workers.receiver.end_long_poll()
+                self._workers.receiver.release_missing(is_call_abandoned=True)
 
         with suppress(DeviceError):  # The interrupted code may hold a lock that the report needs.
             start_timer(0, report).join(EXIT_WAIT_S)

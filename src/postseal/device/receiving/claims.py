@@ -15,7 +15,7 @@ A lease that the device never settles costs its command an attempt. These rules 
    after it ends.
 8. With `omitLarge`, the service leases a large command but omits it. Its project then downloads it, so a slow link
    delays no other project. If that download breaks or times out at its first try, the claim counts as lost.
-9. A connected device that stops tries to release the commands that it has not received.
+9. A receiver that stops tries to release the commands that it has not received. That also ends its long poll.
 10. If a download of several commands does not get through, the project downloads and settles them one by one.
 
 Only the receiver's main thread claims and renews. Any thread may download. The thread that stops the
@@ -181,7 +181,7 @@ class Claims:
         self.succeeded_s = -math.inf  # When a claim last worked.
         self._number = 0  # The highest number sent. It may not have arrived.
         self._was_throttled = False
-        self._is_poll_open = False  # Whether a long poll may still wait at the service.
+        self._unanswered: _SentClaim | None = None  # A claim that may still wait at the service, or have unseen leases.
 
     @property
     def max_bytes(self) -> int:
@@ -194,7 +194,7 @@ class Claims:
         if "maxBytes" in selection:
             request["maxBytes"] = selection["maxBytes"]  # For `_shrink_bytes`. A repeat is not limited by it.
         try:
-            self.poll_ends_s, self._is_poll_open = started_s + wait_s, wait_s > 0
+            self.poll_ends_s, self._unanswered = started_s + wait_s, _SentClaim(request, started_s)
             if self._to_repeat:
                 response = self.post(CLAIM_PATH, {**request, **selection, "wait": wait_s}, wait_s)
                 self._to_repeat = None
@@ -214,7 +214,7 @@ class Claims:
             if response.reason == Reason.UNAVAILABLE or (response.problem and self._http.failed_s > failed_s):
                 self.lost = _SentClaim(request, started_s)  # This try or an earlier try may have committed.
             claim = _read_claim(response, str(request["token"]))
-            self._is_poll_open = False
+            self._unanswered = None
         except RequestLost as error:
             was_throttled, self._was_throttled = self._was_throttled, isinstance(error, Throttled)
             self._to_repeat = request if was_throttled and self._was_throttled else None
@@ -254,14 +254,11 @@ class Claims:
             self._bytes_ceiling, self._max_bytes = failed_bytes // 2, MIN_CLAIM_BYTES
             self._ceiling_ends_s = uptime_s() + CEILING_S
 
-    def end_long_poll(self) -> None:
-        """Try to supersede an abandoned long poll. A gateway may keep it open, and its leases would then be lost."""
-        if not self._is_poll_open:
-            return
-        self._post_briefly({"only": []}, STOP_WAITS * STOP_WAIT_S)
-
     def release_missing(self) -> None:
-        """Try to release the commands of a lost claim and of unfinished downloads, so that they keep their attempts."""
+        """Try to release the commands that have not arrived, so that they keep their attempts.
+
+        The release also supersedes an abandoned long poll, which a gateway may keep open.
+        """
         if self.lost or self.downloads:
             self.size = 1  # A short `connected()` block ends before rule 10 applies.
         ends_s = uptime_s() + STOP_WAITS * STOP_WAIT_S
@@ -270,7 +267,7 @@ class Claims:
             request, left_s = {"token": claim.request["token"], "release": True, **selection}, ends_s - uptime_s()
             return left_s > 0 and self._post_briefly(request, left_s)
 
-        if (lost := self.lost) and release(lost):
+        if (lost := self.lost or self._unanswered) and release(lost):
             self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
         for project, download in self.downloads.copy().items():
             if release(download.claim, only=[project]):  # After a failure, go on: only the response may be late.
@@ -278,7 +275,7 @@ class Claims:
 
     def _post_briefly(self, request: dict[str, object], max_s: float) -> bool:
         """Send a claim that leases nothing, and supersedes any long poll. Return whether it has worked in time."""
-        self._number, self._is_poll_open = self._number + 1, False
+        self._number, self._unanswered = self._number + 1, None
         limit_s = min(STOP_WAIT_S + STOP_ROUND_TRIPS * self._http.latency_s, max_s)
         with suppress(DeviceError, IdentityChanged), closing(HttpClient(self._http.session)) as http:
             http.may_repeat = False
@@ -338,7 +335,7 @@ class Claims:
         """
         if lost := self.lost:
             listing = lost.listing if lost.listing and uptime_s() < lost.listing.last_start_s else self._renew(lost)
-            self.lost = None
+            self.lost = self._unanswered = None
             ends_s = listing.sent_s + listing.lease_s
             counts = Counter(each.project for each in listing.omitted)
             firsts = {each.project: each for each in reversed(listing.omitted)}

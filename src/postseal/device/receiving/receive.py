@@ -186,10 +186,6 @@ class Receiver:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
 
-    def end_long_poll(self) -> None:
-        """Try to supersede the current long poll, because the process exits without ending the call."""
-        self._claims.end_long_poll()
-
     def release_missing(self, *, is_call_abandoned: bool) -> None:
         """After a stop, try to release the commands that were claimed but have not arrived.
 
@@ -259,11 +255,9 @@ class Receiver:
                 call.thread_id = None
                 if not is_interrupted:
                     self._settlements.save()
-            if in_threads and stop.is_set():
+            if is_interrupted or (in_threads and stop.is_set()):
                 call.has_tried_release = True
                 self._claims.release_missing()
-            if is_interrupted or stop.is_set():
-                self._claims.end_long_poll()
         if error := next(iter(call.errors.values()), None):
             raise error
 
