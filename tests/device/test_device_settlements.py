@@ -128,6 +128,24 @@ def test_a_settlement_that_outlasts_a_time_limit_ends_only_one_run(
     assert not (home / "settlements").exists()
 
 
+@pytest.mark.usefixtures("unordered", "shared_claim", "late_results")
+@pytest.mark.parametrize("stop", [KeyboardInterrupt, SystemExit])
+def test_a_stop_in_a_handler_costs_the_other_commands_of_the_claim_no_attempt(
+    plane: Plane, home: Path, opened: Opened, stop: type[BaseException]
+):
+    """Regression: the finished command and the one that had not started each lost an attempt."""
+    plane.deliver("sensor", 3)
+    with Device(home) as run, pytest.raises(stop):
+        run.receive(Mock(side_effect=[None, stop]))
+    plane.make_due()
+    device = opened(home)
+    for _ in range(2):
+        device.receive(print)
+        plane.make_due()
+    select = "SELECT attempt, attempt_limit FROM settlements WHERE tenant = %s ORDER BY sequence"
+    assert plane.query(select) == [(1, 8), (2, 8), (2, 9)]
+
+
 def test_a_claim_does_not_overtake_the_retry_of_a_settlement(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

@@ -253,7 +253,7 @@ class Receiver:
                 self._follow_threads()
             finally:
                 call.thread_id = None
-                if not is_interrupted:
+                if call.has_ended_in_handler or not is_interrupted:  # A settlement that hangs must end only one run.
                     self._settlements.save()
             if is_interrupted or (in_threads and stop.is_set()):
                 call.has_tried_release = True
@@ -615,8 +615,9 @@ class Receiver:
                     self._call.omitted.discard(lease.delivery.project)  # A block that ends may set `stop` from here on.
                     verdict = "release" if must_release else self._dispatcher.dispatch(self._call, lease)
                     settlements.append(lease.make_settlement(verdict))
-                except Unreachable:  # A failed request for the key set must cost the commands no attempt.
-                    settlements += [each.make_settlement("release") for each in leases[index:]]
+                except BaseException as error:  # Commands that have not started must keep their attempts.
+                    may_have_run = not isinstance(error, Unreachable)  # The key set is fetched before the handler.
+                    settlements += [each.make_settlement("release") for each in leases[index + may_have_run :]]
                     raise
             released = sum(settlement["verdict"] == "release" for _, settlement in settlements)
             report.deferred += released
@@ -648,7 +649,7 @@ class Receiver:
         else:
             try:
                 handle_all(leases, settlements)
-            except Unreachable:
+            except BaseException:
                 self._settlements.add(settlements)  # The next call sends these settlements.
                 raise
         if not self._call.has_threads:
