@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
@@ -90,6 +91,24 @@ def test_a_lock_that_blocks_requests_fails_readiness_until_it_ends(site: Site, m
                     assert "locked" in fault(site), lock
                 assert not fault(site), lock
             assert [line["event"] for line in logged if "ready" in line["event"]] == ["not_ready", "ready_again"]
+
+
+def test_a_waiting_lock_on_a_sequence_fails_readiness(site: Site) -> None:
+    """Every later `nextval` queues behind it."""
+    with as_owner(site.access) as holder, as_owner(site.access) as waiter, ThreadPoolExecutor() as threads:
+        with holder.transaction():
+            holder.execute("SELECT nextval('stream_ids')")
+            altered = threads.submit(waiter.execute, "ALTER SEQUENCE stream_ids CACHE 1")
+            until(
+                lambda: (
+                    holder.execute(
+                        "SELECT FROM pg_blocking_pids(%s) AS p WHERE p <> '{}'", [waiter.info.backend_pid]
+                    ).rowcount
+                )
+            )
+            assert "locked" in fault(site)
+        altered.result()
+    assert not fault(site)
 
 
 @pytest.mark.anyio

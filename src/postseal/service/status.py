@@ -209,7 +209,7 @@ BEGIN
               WHERE t.relnamespace = 'postseal'::regnamespace
           ))
           AND CASE WHEN c.relkind IN ('i', 'S')
-                   THEN l.granted AND l.mode IN ('ShareRowExclusiveLock', 'AccessExclusiveLock')
+                   THEN l.mode IN ('ShareRowExclusiveLock', 'AccessExclusiveLock')
                    ELSE l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock')
                         AND has_any_column_privilege(c.oid, 'INSERT, UPDATE') END;
         IF NOT FOUND THEN RETURN; END IF;
