@@ -431,6 +431,18 @@ def test_a_frozen_migration_releases_its_locks(access: Access, monkeypatch: pyte
         access.migrate()
 
 
+def test_a_frozen_plan_releases_its_locks(access: Access, monkeypatch: pytest.MonkeyPatch):
+    def show_timeout(connection: psycopg.Connection[Any]) -> list[Any]:
+        timeouts.extend(connection.execute("SHOW idle_in_transaction_session_timeout"))
+        return []
+
+    timeouts: list[Any] = []
+    monkeypatch.setattr(module, "_find_denied_to_owner", show_timeout)
+    with psycopg.connect(access.owner, autocommit=True) as owner:
+        module.restore_grants(owner, access.prefix, is_dry_run=True)
+    assert timeouts == [(module.IDLE_IN_TRANSACTION_TIMEOUT,)]
+
+
 def test_an_applications_advisory_lock_does_not_block_migrations(
     access: Access, application_login: str, monkeypatch: pytest.MonkeyPatch
 ):

@@ -663,6 +663,7 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
     # Take the migration lock, because GRANT locks nothing and fails if another transaction changes the same privileges.
     with nullcontext() if is_dry_run else _migration_lock(connection), connection.transaction():
         connection.execute(SET_SEARCH_PATH)
+        connection.execute(LIMIT_IDLE_TIME)
         missing, hidden = find_missing(), connection.execute(RESTRICTED, _listed_tables()).fetchall()
         for table, policy in connection.execute(POLICIES, [[table for table, _ in hidden]]):
             if f"CREATE POLICY {policy} ON {table} " not in text:

@@ -28,6 +28,7 @@ from postseal import names
 from postseal.database import arrays, timestamps
 from postseal.database.transaction import (
     CATALOG_PATH,
+    LIMIT_IDLE_TIME,
     SET_CATALOG_PATH,
     SET_SESSION,
     discard,
@@ -261,6 +262,7 @@ def require_safe_path(conninfo: str, connection: psycopg.Connection) -> None:
     if _find_roles_file(conninfo) or connection.execute("SHOW search_path").fetchone() == ("pg_catalog",):
         return
     with connection.transaction():
+        connection.execute(LIMIT_IDLE_TIME)
         [[path]] = connection.execute("SELECT pg_catalog.current_schemas(false)")
         connection.execute(SET_CATALOG_PATH)
         for [role] in connection.execute(FIND_ROLE_IN_PATH, [path]):
