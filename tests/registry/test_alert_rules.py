@@ -242,9 +242,19 @@ async def test_the_alert_for_a_failing_destination_says_how_to_end_the_backoff(w
     watched.watch("destination_failing")
     new_destination(access)
     await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
-    await watched.evaluate("UPDATE destination_health SET failing_since = now(), last_code = 'status_429'", WAIT)
+    await watched.evaluate("UPDATE destination_health SET failing_since = now(), last_code = 'status_5xx'", WAIT)
     [alert] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
     assert alert.detail.endswith("then run `postseal delivery send-now`")
+
+
+@pytest.mark.parametrize("change", ["last_code = 'status_429'", "last_code = 'status_5xx', paused_until = 'infinity'"])
+async def test_the_alert_does_not_advise_overriding_a_rate_limit(watched: Watched, access: Access, change: str):
+    watched.watch("destination_failing")
+    new_destination(access)
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
+    await watched.evaluate(f"UPDATE destination_health SET failing_since = now(), {change}", WAIT)  # noqa: S608
+    [alert] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    assert alert.detail.endswith("the service continues when the receiver allows it")
 
 
 async def test_the_alert_for_a_failing_destination_with_only_dead_letters_says_to_redrive(

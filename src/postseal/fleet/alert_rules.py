@@ -152,21 +152,26 @@ _HAS_OLD_FAILURE: LiteralString = """(
 _FIRST_QUEUED: LiteralString = (
     "FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1"
 )
+# `send-now` would override the pause that the receiver has asked for.
+_IS_LIMITED: LiteralString = (
+    "': the receiver limits its requests, and the service continues when the receiver allows it'"
+)
 DESTINATION_FAILS: LiteralString = f"""
-SELECT d.project, 'destination/' || d.destination,
-       concat('fails with ', h.last_code, {_MAY_BE_OURS},
-              ': check the receiver with `postseal destination test`, then ', CASE
-           WHEN d.disabled_reason = 'gone' THEN 'run `postseal destination enable`'
-           WHEN d.highest > h.settled THEN 'run `postseal delivery send-now`'
-           WHEN {FAILING} THEN 'run `postseal dead-letter redrive` or `postseal dead-letter dismiss`'
-           ELSE 'resend only the expired deliveries that the receiver lacks' END)
+SELECT d.project, 'destination/' || d.destination, concat('fails with ', h.last_code, CASE
+    WHEN d.disabled_at IS NULL AND d.highest > h.settled AND (h.last_code = 'status_429' OR h.paused_until > now())
+    THEN {_IS_LIMITED}
+    ELSE concat({_MAY_BE_OURS}, ': check the receiver with `postseal destination test`, then ', CASE
+        WHEN d.disabled_reason = 'gone' THEN 'run `postseal destination enable`'
+        WHEN d.highest > h.settled THEN 'run `postseal delivery send-now`'
+        WHEN {FAILING} THEN 'run `postseal dead-letter redrive` or `postseal dead-letter dismiss`'
+        ELSE 'resend only the expired deliveries that the receiver lacks' END) END)
 {PUSH_DESTINATIONS}
   AND {IN_USE} AND {UNHEALTHY} AND ({_HAS_OLD_FAILURE} AND (SELECT attempt = 0 {_FIRST_QUEUED})) IS NOT TRUE
 """
 WEBHOOK_FAILS: LiteralString = f"""
-SELECT project, 'subscription/' || subscription,
-       concat('has a webhook that fails with ', last_code, {_MAY_BE_OURS},
-              ': check the receiver, then run `postseal webhook send-now`')
+SELECT project, 'subscription/' || subscription, concat('has a webhook that fails with ', last_code, CASE
+    WHEN last_code = 'status_429' THEN {_IS_LIMITED}
+    ELSE concat({_MAY_BE_OURS}, ': check the receiver, then run `postseal webhook send-now`') END)
 FROM webhooks JOIN subscription_cursors c USING (tenant, project, subscription) JOIN feeds f USING (tenant, project)
 WHERE tenant = %(tenant)s AND failing_since IS NOT NULL AND c.position < f.head
 """  # noqa: S608 - a constant
