@@ -370,6 +370,15 @@ def test_the_advice_does_not_use_the_status_of_an_earlier_attempt(
     assert "does not know this path" not in outbound("delivery", "show", "acme", delivery).text
 
 
+def test_a_delivery_that_waits_for_its_failing_destination_has_advice(
+    outbound: Cli, access: Access, destination: Destination
+) -> None:
+    delivery = enqueued(outbound, "--data", data())["delivery"]
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destination_health SET failing_since = now(), last_code = 'address_refused'")
+    assert "add it to allowed_cidrs" in outbound("delivery", "show", "acme", delivery).text
+
+
 def test_a_refund_does_not_show_a_limit_above_the_maximum(
     outbound: Cli, access: Access, destination: Destination
 ) -> None:

@@ -222,6 +222,17 @@ def test_send_now_ends_the_pauses_that_only_a_worker_knows(access: Access):
         assert owner.execute("SELECT resumes FROM destination_health").fetchall() == [(1,), (1,)]
 
 
+@pytest.mark.parametrize(("code", "resumes"), [(Code.DNS_FAILED, 1), (Code.TLS_FAILED, 0)])
+def test_send_now_by_code_resumes_a_destination_that_fails_with_it(access: Access, code: Code, resumes: int):
+    """Its deliveries are already due while the worker holds them back, so none of them changes."""
+    orders = new_recipient(access)
+    orders.publish()
+    orders.as_owner("UPDATE destination_health SET failing_since = now(), last_code = 'dns_failed'")
+    run_operation(access, send_all_now, PendingDeliveries(code=code))
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT resumes FROM destination_health").fetchall() == [(resumes,)]
+
+
 def test_an_interrupted_cancellation_leaves_the_oldest_deliveries(access: Access, monkeypatch: pytest.MonkeyPatch):
     """Regression: each batch removed the head of an ordered queue, and a later delivery was sent in its place."""
     recipients = [new_recipient(access, name) for name in ("a", "b", "c")]

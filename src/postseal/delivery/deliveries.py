@@ -499,6 +499,9 @@ def _view(delivery: Document) -> View:
             is_push = delivery["mode"] == "push"  # For a pull delivery, `why` already has the advice.
             fix = _as_sentence((is_push and advice) or "fix the cause")
             record["advice"] = f"{fix} Then skip the wait with `postseal delivery send-now`."
+        elif delivery["why"]["code"] == Wait.DESTINATION_FAILING:
+            fix = advise(delivery["destinationLastCode"], None, is_nats=bool(delivery.get("isNats"))) or "fix the cause"
+            record["advice"] = f"{_as_sentence(fix)} `postseal destination test` may show the specific cause."
         elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":
             record["advice"] = "Resume its deliveries with `postseal destination enable`."
     if delivery["state"] in ("pending", "delivering"):  # The limit would confuse: refunds and redrives raise it.

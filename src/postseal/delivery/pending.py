@@ -220,14 +220,19 @@ class _Backlog(Struct):
     highest: int
     is_push: bool
     is_empty: bool
+    last_code: str | None
     page: int
+
+    def may_be_held_for(self, code: str | None) -> bool:
+        """Whether a worker may hold back this destination after a failure with `code`. None matches any failure."""
+        return self.is_push and (code is None or (self.last_code == code and not self.is_empty))
 
 
 # The destinations of a page, except for its first, have fewer than MAX_SCANNED deliveries together. The latest failures
 # come last, so that a repeated call reaches the remaining destinations before a destination that failed again.
 FIND: LiteralString = """
 SELECT d.tenant, d.project, d.destination, d.stream, d.highest, d.mode = 'push' AS is_push,
-       d.highest = h.settled AS is_empty,
+       d.highest = h.settled AS is_empty, h.last_code,
        (sum(d.highest - h.settled) OVER (ORDER BY {order}))::bigint / %(scanned)s AS page
 FROM destinations d
 JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
@@ -309,18 +314,20 @@ async def _change_all(
                     steps.append(step)
                     audited.update(step.streams)
             # A worker keeps some pauses only in memory, so no stored value shows which push destinations need this.
-            if resumes_workers and (pushed := [each for each in page.values() if each.is_push]):
-                await transact(_end_remaining_pauses, pushed, audited)
+            if resumes_workers and (pushed := [each for each in page.values() if each.may_be_held_for(request.code)]):
+                await transact(_end_remaining_pauses, pushed, audited, request.code)
     return steps
 
 
-async def _end_remaining_pauses(operator: Operator, pushed: list[_Backlog], audited: set[int]) -> None:
+async def _end_remaining_pauses(
+    operator: Operator, pushed: list[_Backlog], audited: set[int], code: str | None
+) -> None:
     """End the pauses that workers keep in memory, and the stored pauses of destinations without deliveries."""
     await resume(operator.connection, operator.tenant, [each.stream for each in pushed], keeps_stored_pause=True)
     if empty := [each.stream for each in pushed if each.is_empty]:  # The first call has locked their rows.
         await resume(operator.connection, operator.tenant, empty)
     if others := [each for each in pushed if each.stream not in audited]:
-        events = [(each.project, {"destination": each.destination, "code": None, "deliveries": 0}) for each in others]
+        events = [(each.project, {"destination": each.destination, "code": code, "deliveries": 0}) for each in others]
         await operator.audit_each("delivery.send-now", events)
 
 
@@ -418,9 +425,7 @@ async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow
     """Retry all matching deliveries now, except to disabled destinations."""
     condition = f"({_HAS_QUEUED} OR h.paused_until > now()) AND d.disabled_at IS NULL"
     change = partial(change_next, send_now)
-    steps = await _change_all(
-        operator, request, "delivery.send-now", change, condition, resumes_workers=request.code is None
-    )
+    steps = await _change_all(operator, request, "delivery.send-now", change, condition, resumes_workers=True)
     return DueNow(sum(step.changed for step in steps))
 
 
