@@ -249,8 +249,8 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
     if request.adds_key:
         operator.warnings.add(
-            "this invitation does not revoke the old keys and credentials. If it changes the device's projects, they"
-            f" expire {operator.settings.rotation_overlap_hours:g} hours after the enrolment."
+            "this invitation does not revoke the old keys and credentials. They expire"
+            f" {operator.settings.rotation_overlap_hours:g} hours after the enrolment if the device's projects change."
             " Otherwise they stay valid. If you replace the hardware, first run `postseal key revoke` and"
             " `postseal credential revoke`, so that the old hardware cannot take commands"
         )
