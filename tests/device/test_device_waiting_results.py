@@ -1,10 +1,13 @@
 """A result that does not fit into the outbox waits in a reserved file, and its command does not run again."""
 
+import errno
 import re
 import shutil
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import msgspec
@@ -17,6 +20,7 @@ from postseal.consumer import Commands
 from postseal.device import Command, Device, DeviceError, HomeUnusable, OutboxFull
 from postseal.device.identity import read_identity
 from postseal.device.receiving import results
+from postseal.device.receiving.receive import Receiver
 from postseal.device.sending.events import Event
 from postseal.device.storage.home import Home
 from postseal.device.storage.space import DiskSpace
@@ -350,3 +354,24 @@ def test_unreadable_waiting_results_are_reported(home: Path, device: Device):
     (home / "results").write_bytes(bytes(4096))
     device.receive(echo)
     assert ["may run again" in str(condition) for condition in device.status().conditions] == [True]
+
+
+def test_no_command_starts_if_the_disk_has_failed_during_its_claim(
+    plane: Plane, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: only the start of a long poll checked the disk. The result was lost, and the command ran again."""
+    handle_claim, handler = Receiver._handle_claim, Mock(return_value=None)
+
+    def fail_first(receiver: Receiver, claim: Any) -> None:
+        patched.setattr(Store, "require_writable", Mock(side_effect=HomeUnusable("the disk is read-only")))
+        patched.setattr(results.Results, "is_writable", lambda _: False)
+        patched.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(errno.EROFS, "Read-only file system")))
+        handle_claim(receiver, claim)
+
+    send(commands)
+    with monkeypatch.context() as patched, suppress(HomeUnusable):
+        patched.setattr(Receiver, "_handle_claim", fail_first)
+        device.receive(handler)
+    assert not handler.called
+    plane.make_due()
+    assert (device.receive(handler).handled, handler.call_count) == (1, 1)

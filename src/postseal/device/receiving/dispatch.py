@@ -31,7 +31,7 @@ from postseal.device.sending.sender import explain_blocked
 from postseal.device.storage.conditions import Condition, Conditions
 from postseal.device.storage.home import Home
 from postseal.device.storage.store import Store
-from postseal.device.system import uptime_s
+from postseal.device.system import find_write_errno, uptime_s
 from postseal.errors import HomeUnusable, OutboxFull, Reason, Refused
 from postseal.rules.delivery import DELAYED_FROM, Backoff
 from postseal.wire.payload import OUTBOX_RETRY
@@ -150,7 +150,8 @@ class Dispatcher:
             handler = self._retry_rejected
         elif command.project in self.find_full_projects():  # One claim can have many commands.
             return "release"
-        if handler is None or lease.is_late:  # The verification may have waited for the key set.
+        # The disk may have failed during the long poll. The verification may have waited for the key set.
+        if handler is None or not self._is_writable(call) or lease.is_late:
             return "release"
         try:
             result = Result(command.sequence, identity, digest, run_handler(handler, command))
@@ -221,6 +222,14 @@ class Dispatcher:
             if cause := self._conditions.logged.get("results"):  # A full disk keeps the cause out of the status.
                 raise OutboxFull(f"{problem} ({cause.text})", cause.advice)
             raise OutboxFull(problem, "Free some space, so that the outbox can take the waiting results.")
+
+    def _is_writable(self, call: Handling) -> bool:
+        """Whether a result can still be recorded. The full check can wait for a lock, so a quick one comes first."""
+        with suppress(OutboxFull, HomeUnusable):  # The next claim reports the cause.
+            if find_write_errno(self._home.root) is not None:
+                self.require_room(call)
+            return True
+        return False
 
     def _has_room(self, call: Handling) -> bool:
         with holding(call.lock):
