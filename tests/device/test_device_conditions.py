@@ -758,3 +758,10 @@ def test_the_recovery_of_a_plural_subject_is_logged(tmp_path: Path, caplog: pyte
     (conditions := Conditions(tmp_path)).report(subject, "failed", "failed")
     conditions.clear(subject)
     assert caplog.messages[-1] == f"{subject} work again"
+
+
+def test_a_home_that_accepts_no_new_file_is_reported(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the existing files still worked, and the status hid every problem, even a revoked credential."""
+    monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=PermissionError(errno.EACCES, "Permission denied")))
+    [condition] = device.status().conditions
+    assert ("problems cannot be recorded" in condition.text, "chown" in condition.advice) == (True, True)

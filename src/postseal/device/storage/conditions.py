@@ -16,13 +16,13 @@ import msgspec
 
 from postseal.device import system
 from postseal.device.logs import get_logger
-from postseal.device.storage.files import INODE_ADVICE, SPACE_ADVICE
+from postseal.device.storage.files import INODE_ADVICE, OWNER_ADVICE, SPACE_ADVICE
 from postseal.device.storage.locks import (
     HomeReplaced,
     IdentityChanged,
 )
 from postseal.device.system import NO_SPACE
-from postseal.errors import Busy, DeviceError
+from postseal.errors import Busy, DeviceError, HomeUnusable
 from postseal.pids import read_pid_namespace
 from postseal.private_files import open_private
 
@@ -170,10 +170,12 @@ class Conditions:
         try:
             subjects = sorted(file.name.removeprefix("condition.") for file in self._folder.glob("condition.*"))
             conditions += filter(None, map(self.get, subjects))
-            tempfile.TemporaryFile(dir=self._folder).close()  # Without a free inode, `report` leaves no trace.
+            tempfile.TemporaryFile(dir=self._folder).close()  # If this fails, `report` leaves no trace.
         except OSError as error:
-            if error.errno in NO_SPACE and all(condition.code != "disk_full" for condition in conditions):
-                text = f"no file can be created in {self._folder}, so problems cannot be recorded"
+            text = f"no file can be created in {self._folder}, so problems cannot be recorded"
+            if isinstance(error, PermissionError):
+                conditions.append(Condition("disk", HomeUnusable.code, text, OWNER_ADVICE))
+            elif error.errno in NO_SPACE and all(condition.code != "disk_full" for condition in conditions):
                 advice = INODE_ADVICE if system.lacks_inodes(self._folder) else SPACE_ADVICE
                 conditions.append(Condition("disk", "disk_full", text, advice))
         return conditions
