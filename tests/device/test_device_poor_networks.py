@@ -166,10 +166,12 @@ def test_a_session_waits_for_a_limit_only_after_a_response_and_rarely_in_vain(mo
     # No recent response, a wait in vain, and a request that others keep overtaking.
     for last, is_vain in (((80, 99), False), ((80, 81), True), ((99, 50), True)):
         session, waits = Session(), list[bool]()
+        session.has_hidden_limit = True
         for session.last_response.at_s, started_s in ((90, 90), last, (99, 99), (999, 999)):
             clock.monotonic.return_value = max(started_s, 100.0)
             waits.append(session.grant_wait_for_limit(started_s))
         assert waits == [True, False, not is_vain, True]
+        assert session.has_hidden_limit != is_vain  # Otherwise a size filter would stall batches every two minutes.
 
 
 def test_empty_claims_leave_a_rate_limit_to_the_upload(device: Device, monkeypatch: pytest.MonkeyPatch):

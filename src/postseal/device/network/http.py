@@ -176,7 +176,7 @@ class Session:
     # Called after each small request with its start and end by `uptime_s`, and with the wait of a long poll or 0.
     on_latency: Callable[[float, float, float], object] = lambda _requested_s, _received_s, _wait_s: None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
-    has_hidden_limit = False  # Whether a repeat got through after a refusal or a closed connection.
+    has_hidden_limit = False  # Set if a repeat gets through after a refusal or a disconnect, until a wait fails.
     _wait_failed_s = -math.inf  # When a wait for a limit last failed.
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
@@ -210,7 +210,7 @@ class Session:
             return False
         deadline_s = min(self.last_response.at_s + LIMIT_WAIT_S, started_s + 3 * LIMIT_WAIT_S)
         if started_s < deadline_s <= time.monotonic():
-            self._wait_failed_s = deadline_s
+            self._wait_failed_s, self.has_hidden_limit = deadline_s, False
         return time.monotonic() < deadline_s
 
     def estimate_sent_s(
