@@ -335,6 +335,16 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
     assert "asyncio.run" in caplog.text
 
 
+def test_a_returned_dict_with_attribute_access_is_not_probed(plane: Plane, device: Device):
+    """Regression: `hasattr` raised KeyError after the command had taken effect, so the command ran again."""
+
+    class Attributes(dict[str, int]):
+        __getattr__ = dict.__getitem__
+
+    plane.deliver("sensor")
+    assert device.receive(lambda _: Attributes(a=1)).handled == 1
+
+
 def test_a_handler_that_returns_an_awaitable_loses_no_delivery(plane: Plane, device: Device):
     """Regression: the command succeeded, although an object such as an async ORM's query runs only when awaited."""
 
