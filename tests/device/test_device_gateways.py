@@ -161,7 +161,7 @@ def test_an_interrupted_call_supersedes_its_long_poll(plane: Plane, device: Devi
     assert read_number(plane) == [(numbers[0] + 1,)]
 
 
-@pytest.mark.parametrize("step", ["claim", "download"])
+@pytest.mark.parametrize("step", ["claim", "download", "stream check"])
 @pytest.mark.parametrize("caller", ["application", "command"])
 def test_a_single_run_that_is_stopped_releases_the_command_in_transit(plane: Plane, home: Path, caller: str, step: str):
     """Regression: the command lost an attempt, and blocked its project until the lease ended."""
@@ -172,12 +172,13 @@ def test_a_single_run_that_is_stopped_releases_the_command_in_transit(plane: Pla
 import signal, sys
 from postseal.cli import own_device
 from postseal.device import Device
-from postseal.device.receiving import claims
+from postseal.device.receiving import claims, receive
 from postseal.errors import RequestLost
 claims.STOP_WAIT_S = own_device.EXIT_WAIT_S = 600.0
+receive.Receiver._check_streams = lambda *_: signal.raise_signal(signal.SIGTERM)
 def post(claimer, path, document, wait_s=0, http=None, original=claims.Claims.post):
     response = original(claimer, path, document, wait_s, http)
-    if b'"envelope"' in response.body:
+    if {step != "stream check"} and b'"envelope"' in response.body:
         if {step == "download"} and "wait" in document:
             raise RequestLost("the connection broke")
         signal.raise_signal(signal.SIGTERM)

@@ -6,7 +6,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock, patch
 
 import pytest
 from hostile import answer, between, listening
@@ -130,13 +130,15 @@ def test_a_settlement_that_outlasts_a_time_limit_ends_only_one_run(
 
 @pytest.mark.usefixtures("unordered", "shared_claim", "late_results")
 @pytest.mark.parametrize("stop", [KeyboardInterrupt, SystemExit])
-def test_a_stop_in_a_handler_costs_the_other_commands_of_the_claim_no_attempt(
-    plane: Plane, home: Path, opened: Opened, stop: type[BaseException]
+@pytest.mark.parametrize("step", ["run_handler", "fingerprint"])
+def test_a_stop_during_a_command_costs_the_other_commands_of_the_claim_no_attempt(
+    plane: Plane, home: Path, opened: Opened, stop: type[BaseException], step: str
 ):
     """Regression: the finished command and the one that had not started each lost an attempt."""
     plane.deliver("sensor", 3)
-    with Device(home) as run, pytest.raises(stop):
-        run.receive(Mock(side_effect=[None, stop]))
+    stop_at_second = Mock(wraps=getattr(dispatch, step), side_effect=[DEFAULT, stop])
+    with Device(home) as run, patch.object(dispatch, step, stop_at_second), pytest.raises(stop):
+        run.receive(print)
     plane.make_due()
     device = opened(home)
     for _ in range(2):

@@ -181,7 +181,7 @@ class Claims:
         self.succeeded_s = -math.inf  # When a claim last worked.
         self._number = 0  # The highest number sent. It may not have arrived.
         self._was_throttled = False
-        self._unanswered: _SentClaim | None = None  # A claim that may still wait at the service, or have unseen leases.
+        self.unstarted: _SentClaim | None = None  # The latest claim, until it is empty or its commands may start.
 
     @property
     def max_bytes(self) -> int:
@@ -193,8 +193,9 @@ class Claims:
         request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
         if "maxBytes" in selection:
             request["maxBytes"] = selection["maxBytes"]  # For `_shrink_bytes`. A repeat is not limited by it.
+        self._http.session.signing_seed()  # After a stop at the keyring, a release would only prompt the user again.
         try:
-            self.poll_ends_s, self._unanswered = started_s + wait_s, _SentClaim(request, started_s)
+            self.poll_ends_s, self.unstarted = started_s + wait_s, _SentClaim(request, started_s)
             if self._to_repeat:
                 response = self.post(CLAIM_PATH, {**request, **selection, "wait": wait_s}, wait_s)
                 self._to_repeat = None
@@ -214,7 +215,7 @@ class Claims:
             if response.reason == Reason.UNAVAILABLE or (response.problem and self._http.failed_s > failed_s):
                 self.lost = _SentClaim(request, started_s)  # This try or an earlier try may have committed.
             claim = _read_claim(response, str(request["token"]))
-            self._unanswered = None
+            self.unstarted = self.unstarted if claim.items else None
         except RequestLost as error:
             was_throttled, self._was_throttled = self._was_throttled, isinstance(error, Throttled)
             self._to_repeat = request if was_throttled and self._was_throttled else None
@@ -267,7 +268,7 @@ class Claims:
             request, left_s = {"token": claim.request["token"], "release": True, **selection}, ends_s - uptime_s()
             return left_s > 0 and self._post_briefly(request, left_s)
 
-        if (lost := self.lost or self._unanswered) and release(lost):
+        if (lost := self.lost or self.unstarted) and release(lost):
             self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
         for project, download in self.downloads.copy().items():
             if release(download.claim, only=[project]):  # After a failure, go on: only the response may be late.
@@ -275,7 +276,7 @@ class Claims:
 
     def _post_briefly(self, request: dict[str, object], max_s: float) -> bool:
         """Send a claim that leases nothing, and supersedes any long poll. Return whether it has worked in time."""
-        self._number, self._unanswered = self._number + 1, None
+        self._number, self.unstarted = self._number + 1, None
         limit_s = min(STOP_WAIT_S + STOP_ROUND_TRIPS * self._http.latency_s, max_s)
         with suppress(DeviceError, IdentityChanged), closing(HttpClient(self._http.session)) as http:
             http.may_repeat = False
@@ -335,7 +336,7 @@ class Claims:
         """
         if lost := self.lost:
             listing = lost.listing if lost.listing and uptime_s() < lost.listing.last_start_s else self._renew(lost)
-            self.lost = self._unanswered = None
+            self.lost = self.unstarted = None
             ends_s = listing.sent_s + listing.lease_s
             counts = Counter(each.project for each in listing.omitted)
             firsts = {each.project: each for each in reversed(listing.omitted)}

@@ -253,7 +253,7 @@ class Receiver:
                 self._follow_threads()
             finally:
                 call.thread_id = None
-                if call.has_ended_in_handler or not is_interrupted:  # A settlement that hangs must end only one run.
+                if not is_interrupted:  # A settlement that hangs must end only one run.
                     self._settlements.save()
             if is_interrupted or (in_threads and stop.is_set()):
                 call.has_tried_release = True
@@ -606,6 +606,7 @@ class Receiver:
         leases, report, has_started = self._secure_leases(claim), self._call.report, False
         report.projects.update(delivery.project for delivery in claim.items)
         self._check_streams(leases)
+        self._claims.unstarted = None  # From here on, each lease gets its own verdict.
 
         def handle_all(leases: list[Lease], settlements: list[Settlement]) -> None:
             nonlocal has_started
@@ -650,7 +651,8 @@ class Receiver:
             try:
                 handle_all(leases, settlements)
             except BaseException:
-                self._settlements.add(settlements)  # The next call sends these settlements.
+                self._settlements.add(settlements)
+                self._settlements.save()  # The next call or process sends them.
                 raise
         if not self._call.has_threads:
             self._settle(settlements)
