@@ -74,6 +74,17 @@ async def test_oversized_messages_stay_within_the_limit_of_connections(monkeypat
 
 
 @pytest.mark.anyio
+async def test_a_connection_that_is_always_busy_is_replaced_too(monkeypatch: pytest.MonkeyPatch):
+    """Only a new connection learns that the broker's size limit was raised."""
+    monkeypatch.setattr("postseal.delivery.push.connections.MAX_AGE_S", 0)
+    monkeypatch.setattr(broker, "connect", AsyncMock(side_effect=lambda *_, **_options: Mock(close=AsyncMock())))
+    async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 2) as sender:
+        async with sender._using("a") as old, sender._using("a") as new:
+            assert (new is old, old.close.called) == (False, False)
+        await until_async(lambda: old.close.called and new.close.called)
+
+
+@pytest.mark.anyio
 async def test_each_new_cause_of_an_outage_is_logged_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log had only the class of the first error, which was `Error` for a wrong password."""
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Self
 
 from postseal import broker
 from postseal.client_tls import create_client_context
+from postseal.delivery.push import connections
 from postseal.delivery.push.addresses import Origin
 from postseal.delivery.push.http import HttpSender, PushRequest, http_sender
 from postseal.errors import StartupError
@@ -38,7 +39,7 @@ _TOO_LARGE = AttemptResult(
     status=HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
     advice=(
         "The message is too large. Raise max_payload for the broker and the account, or the stream's max_msg_size. "
-        "A new max_payload takes effect once the worker reconnects, which usually takes less than a minute."
+        "A new max_payload takes effect within a minute."
     ),
 )
 
@@ -112,7 +113,9 @@ class NatsSender:
 
     @asynccontextmanager
     async def _using(self, tenant: str) -> AsyncGenerator["Client"]:
-        if not (connection := self._connections.get(tenant)):
+        # The pool closes an old connection only once it is idle, so it must get no further attempts.
+        connection = self._connections.get(tenant)
+        if not connection or time.monotonic() - connection.opened_s >= connections.MAX_AGE_S:
             connection = self._connections[tenant] = _Connection(tenant, self._connect, self._close)
         self._http.pool.use(connection)
         connection.attempts += 1
@@ -124,7 +127,8 @@ class NatsSender:
                 self._http.pool.release(connection)
 
     def _close(self, connection: _Connection) -> None:
-        del self._connections[connection.origin.tenant]
+        if self._connections.get(connection.origin.tenant) is connection:
+            del self._connections[connection.origin.tenant]
         self._http.pool.remove(connection)
         self._closing.add(task := asyncio.create_task(connection.disconnect()))
         task.add_done_callback(self._closing.discard)
