@@ -375,3 +375,28 @@ def test_no_command_starts_if_the_disk_has_failed_during_its_claim(
     assert not handler.called
     plane.make_due()
     assert (device.receive(handler).handled, handler.call_count) == (1, 1)
+
+
+@pytest.mark.usefixtures("late_results")
+@pytest.mark.parametrize("has_recovered", [True, False])
+def test_closing_saves_a_result_that_is_only_in_memory(
+    plane: Plane,
+    home: Path,
+    opened: Opened,
+    commands: Commands,
+    caplog: pytest.LogCaptureFixture,
+    *,
+    has_recovered: bool,
+):
+    """Regression: a stop just after the disk's repair silently dropped the result, and the command ran again."""
+    send(commands)
+    with pytest.MonkeyPatch.context() as patched, Device(home) as first:
+        patched.setattr(Store, "growing", full)
+        patched.setattr(results, "write_waiting", lambda *_: False)
+        with pytest.raises(OutboxFull):
+            first.receive(echo)
+        if has_recovered:
+            patched.undo()
+    plane.make_due()
+    assert opened(home).receive(echo).duplicates == has_recovered
+    assert ("may run again" in caplog.text) != has_recovered

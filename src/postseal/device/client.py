@@ -106,6 +106,10 @@ class Device:
         """Close files and connections. Pending events stay in the outbox."""
         if self._background and self._background.is_active and not self._home.conditions.is_closed:
             log.warning("the Device was closed, so its `connected()` block does nothing more. End that block first.")
+        if self._results.is_any_in_memory:  # The disk may have recovered since the last try.
+            self._store_waiting_results()
+            if self._results.is_any_in_memory:
+                log.error("results of commands could not be stored, so these commands may run again")
         self._home.conditions.is_closed = True
         self._workers.close()
         self._store.close()
@@ -224,9 +228,12 @@ class Device:
         self, retry_for_s: float, stop: threading.Event, needed: set[str] | None = None, *, waits: bool = False
     ) -> SyncReport:
         if self._results.may_have_waiting():
-            with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):  # If locked, the receiver does this.
-                self._results.resume(read_identity(self._store))
+            self._store_waiting_results()
         return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits))
+
+    def _store_waiting_results(self) -> None:
+        with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):  # If locked, the receiver does this.
+            self._results.resume(read_identity(self._store))
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
         def receive(workers: Workers) -> ReceiveReport:

@@ -248,6 +248,11 @@ class Results:
         self._projects = 0
         self._owner: Identity | None = None  # The device that handled the commands of `_in_memory`.
 
+    @property
+    def is_any_in_memory(self) -> bool:
+        """Whether a result would be lost if the process ended now."""
+        return bool(self._in_memory)
+
     def waiting(self) -> list[Result]:
         """Return the results that are not in the outbox yet, oldest first. Raises ResultsUnreadable."""
         return _merge(_decode(_read(self._home)[0])[0] + self._in_memory)
