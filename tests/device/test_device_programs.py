@@ -341,6 +341,26 @@ def test_stopping_a_run_outside_a_claim_is_no_fault(home: Path):
     assert Device.inspect(home).conditions == []
 
 
+def test_a_signal_lets_a_finished_program_record_its_result(plane: Plane, home: Path):
+    """Regression: the result was waiting for another process's write, so the program ran again."""
+    plane.deliver("sensor")
+    setup = """
+import threading
+from postseal.device.receiving import results
+receive.RECORD_WAIT_S = 600
+def store(waiting, *new, store=results.Results.store):
+    if new:
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+        time.sleep(1)  # An exit that does not wait for this thread happens now.
+    return store(waiting, *new)
+results.Results.store = store"""
+    with receiving(home, script="true", setup=setup) as process:
+        assert process.wait(WAIT_LIMIT_S) == 143
+    plane.make_due()
+    with Device(home) as device:
+        assert device.receive(print).handled == 0
+
+
 def test_a_program_that_is_starting_does_not_escape_a_signal(plane: Plane, home: Path):
     """Regression: the program outlived `receive`, and ran with empty input."""
     plane.deliver("sensor")

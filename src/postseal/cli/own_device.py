@@ -518,6 +518,8 @@ class _Receiver(Device):
 
         with suppress(DeviceError):  # The interrupted code may hold a lock that the report needs.
             start_timer(0, report).join(EXIT_WAIT_S)
+        if self._on_slow:  # Programs run in other threads, and one may have finished.
+            self._workers.receiver.prepare_exit()
         _exit_now(number, frame)
 
 

@@ -59,6 +59,7 @@ MAX_CLAIM_SIZE: Final = 20
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
+RECORD_WAIT_S: Final = 5.0  # Longer than `store.STOPPING_TIMEOUT_S`.
 SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the handlers of one call may delay other work.
 CHECK_WAIT_S: Final = 3.0  # How long all stream checks of a receiver together may delay its commands.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
@@ -185,6 +186,11 @@ class Receiver:
         elif "receiving" not in self._conditions.logged:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
+
+    def prepare_exit(self) -> None:
+        """Wait for the results that other threads are recording, and let no further command start."""
+        self._store.is_stopping = True  # A result that cannot enter the outbox soon goes into the reserved file.
+        self._call.lock.acquire(timeout=RECORD_WAIT_S)  # The lock is never released.
 
     def release_missing(self, *, is_call_abandoned: bool) -> None:
         """After a stop, try to release the commands that were claimed but have not arrived.
