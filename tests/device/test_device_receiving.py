@@ -390,6 +390,18 @@ def test_no_verdict_is_lost_if_a_key_cannot_be_fetched(plane: Plane, device: Dev
     assert plane.query("SELECT state FROM settlements WHERE tenant = %s") == [("delivered",)] * 3
 
 
+def test_an_empty_claim_does_not_hide_a_command_that_waits_for_the_key_set(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    plane.deliver("sensor")
+    monkeypatch.setattr(trust.TrustedKeys, "verify", Mock(side_effect=Unreachable("a gateway refuses the key set")))
+    with pytest.raises(Unreachable):
+        device.receive(print)
+    monkeypatch.setattr(device._workers.receiver, "_claim_and_handle", Mock())
+    device.receive(print)
+    assert ["refuses the key set" in each.text for each in device.status().conditions] == [True]
+
+
 def test_a_command_keeps_its_attempts_until_the_key_set_is_trusted_again(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

@@ -32,7 +32,7 @@ from postseal.device.storage.conditions import Condition, Conditions
 from postseal.device.storage.home import Home
 from postseal.device.storage.store import Store
 from postseal.device.system import find_write_errno, uptime_s
-from postseal.errors import HomeUnusable, OutboxFull, Reason, Refused
+from postseal.errors import HomeUnusable, OutboxFull, Reason, Refused, Unreachable
 from postseal.rules.delivery import DELAYED_FROM, Backoff
 from postseal.wire.payload import OUTBOX_RETRY
 
@@ -136,6 +136,10 @@ class Dispatcher:
             command = self._keys.verify(delivery)
         except Refused as refused:
             return self._refuse(delivery, refused, report)
+        except Unreachable as error:  # The condition `receiving` would end with the next empty claim.
+            subject = f"commands of {delivery.project}"
+            self._conditions.report_error(subject, error, f"{subject} wait")
+            raise
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
         with holding(call.lock):
             waiting = [result.event.data for result in self._results.waiting() if result.fingerprint == digest]
