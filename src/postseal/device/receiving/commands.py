@@ -121,7 +121,8 @@ def _describe_value(command: Command, value: Any) -> dict[str, Any]:
     if isinstance(value, Reject):  # The handler has `return` in place of `raise`.
         raise value
     # An awaitable that can be cancelled is a future. Its work has begun, and a retry would repeat that work.
-    is_lazy = hasattr(type(value), "__await__") and not hasattr(type(value), "cancel")
+    names = dir(value.__class__)  # The value itself may have a `__getattr__` that raises.
+    is_lazy = "__await__" in names and "cancel" not in names
     if isinstance(value, Coroutine | Generator):
         value.close()
     if is_lazy or isinstance(value, Coroutine | Generator | AsyncGenerator):  # The handler's work has not begun.
