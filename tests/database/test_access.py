@@ -236,6 +236,7 @@ def test_the_refusals_of_pgbouncer_get_advice(shared_access: Access, refusal: st
         ("server does not support SSL, but SSL was required", "Turn on TLS"),
         ("FATAL:  bouncer config error", "PgBouncer's log, and check its `auth_query` and `auth_user`"),
         ('FATAL:  permission denied for database "a"', "Grant CONNECT"),
+        ("server closed the connection unexpectedly", "Check that PostgreSQL is running"),
     ],
 )
 def test_connection_errors_get_advice(failure: str, advice: str):

@@ -182,6 +182,13 @@ def test_an_exhausted_audit_sequence_fails_readiness(site: Site, monkeypatch: py
     assert "SequenceGeneratorLimitExceeded" in fault(site)
 
 
+def test_a_volume_without_inodes_is_named(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """PostgreSQL reports an internal error if it cannot create the folder for temporary files."""
+    monkeypatch.setattr(status, "SPACE_EVERY_S", 0.0)
+    monkeypatch.setattr(status, "WRITE_TEMPORARY_FILE", "DO $$ BEGIN RAISE internal_error; END $$")
+    assert "inodes" in fault(site)
+
+
 def test_a_ban_on_temporary_files_does_not_fail_readiness(access: Access) -> None:
     with as_owner(access) as owner:
         owner.execute("RESET ROLE")

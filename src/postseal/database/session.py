@@ -86,6 +86,8 @@ SERVER_FULL = "too many (clients|connections)|remaining connection slots|no more
 CONNECT_ADVICE: Final = {
     SERVER_FULL: "Close other sessions, or raise the connection limit",
     "Connection refused": "Check that PostgreSQL is running, and check the host and port in `database_url`",
+    # psycopg also gives this text if a distant server refuses the connection, or does not respond.
+    "closed the connection unexpectedly": "Check that PostgreSQL is running and reachable, and see its log",
     "failed to resolve host": "Check the host in `database_url`, and this machine's DNS",
     "statement pooling mode": "Set PgBouncer's pool_mode to transaction",
     "bouncer config error": "See PgBouncer's log, and check its `auth_query` and `auth_user`",

@@ -397,6 +397,8 @@ async def _probe_space(connection: Connection) -> None:
         await _run_block(connection, WRITE_TEMPORARY_FILE)
     except psycopg.errors.DiskFull:
         raise Unavailable(VOLUME_FULL) from None
+    except psycopg.errors.InternalError_:
+        raise Unavailable("the database cannot create a temporary file: check its volume's free inodes") from None
 
 
 async def _probe_audit_ids(connection: Connection) -> None:
