@@ -345,6 +345,17 @@ def test_a_returned_dict_with_attribute_access_is_not_probed(plane: Plane, devic
     assert device.receive(lambda _: Attributes(a=1)).handled == 1
 
 
+def test_a_wrapper_of_a_future_counts_as_started_work(plane: Plane, device: Device):
+    class Wrapper:
+        __await__ = Mock()
+
+        def __getattr__(self, name: str) -> object:
+            return getattr(Future(), name)
+
+    plane.deliver("sensor")
+    assert device.receive(lambda _: Wrapper()).handled == 1
+
+
 def test_a_handler_that_returns_an_awaitable_loses_no_delivery(plane: Plane, device: Device):
     """Regression: the command succeeded, although an object such as an async ORM's query runs only when awaited."""
 

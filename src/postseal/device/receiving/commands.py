@@ -121,8 +121,8 @@ def _describe_value(command: Command, value: Any) -> dict[str, Any]:
     if isinstance(value, Reject):  # The handler has `return` in place of `raise`.
         raise value
     # An awaitable that can be cancelled is a future. Its work has begun, and a retry would repeat that work.
-    names = dir(value.__class__)  # The value itself may have a `__getattr__` that raises.
-    is_lazy = "__await__" in names and "cancel" not in names
+    # The class is checked first, because a dict may have a `__getattr__` that raises KeyError.
+    is_lazy = "__await__" in dir(value.__class__) and not hasattr(value, "cancel")
     if isinstance(value, Coroutine | Generator):
         value.close()
     if is_lazy or isinstance(value, Coroutine | Generator | AsyncGenerator):  # The handler's work has not begun.
