@@ -361,6 +361,15 @@ results.Results.store = store"""
         assert device.receive(print).handled == 0
 
 
+def test_a_signal_does_not_wait_for_the_code_that_it_has_interrupted(home: Path):
+    setup = """
+from postseal.device.receiving import results
+receive.RECORD_WAIT_S = 3_600
+results.Results.resume = lambda *_: signal.raise_signal(signal.SIGTERM)"""
+    with receiving(home, setup=setup) as process:
+        assert process.wait(WAIT_LIMIT_S) == 143
+
+
 def test_a_program_that_is_starting_does_not_escape_a_signal(plane: Plane, home: Path):
     """Regression: the program outlived `receive`, and ran with empty input."""
     plane.deliver("sensor")

@@ -400,3 +400,12 @@ def test_closing_saves_a_result_that_is_only_in_memory(
     plane.make_due()
     assert opened(home).receive(echo).duplicates == has_recovered
     assert ("may run again" in caplog.text) != has_recovered
+
+
+def test_closing_waits_only_briefly_for_another_process(home: Path, monkeypatch: pytest.MonkeyPatch):
+    """A supervisor would kill the process before the result reached the reserved file."""
+    device, is_stopping = Device(home), list[bool]()
+    monkeypatch.setattr(results.Results, "is_any_in_memory", True)
+    monkeypatch.setattr(results.Results, "resume", lambda *_: is_stopping.append(device._store.is_stopping))
+    device.close()
+    assert is_stopping == [True]

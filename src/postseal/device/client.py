@@ -107,7 +107,9 @@ class Device:
         if self._background and self._background.is_active and not self._home.conditions.is_closed:
             log.warning("the Device was closed, so its `connected()` block does nothing more. End that block first.")
         if self._results.is_any_in_memory:  # The disk may have recovered since the last try.
+            self._store.is_stopping = True  # This shortens the wait for another process.
             self._store_waiting_results()
+            self._store.is_stopping = False
             if self._results.is_any_in_memory:
                 log.error("results of commands could not be stored, so these commands may run again")
         self._home.conditions.is_closed = True

@@ -88,8 +88,9 @@ class Handling:
     report: ReceiveReport = field(default_factory=ReceiveReport)
     has_ended_in_handler: bool = False  # An exception such as SystemExit has left a handler, and ends the call.
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
-    # Guards the waiting results. The lambda looks up the class late, because gevent may replace it after this import.
-    lock: threading.Lock = field(default_factory=lambda: threading.Lock())  # noqa: PLW0108
+    # Guards the waiting results. It is reentrant, because a signal handler takes it in `Receiver.prepare_exit`.
+    # The lambda looks up the class late, because gevent may replace it after this import.
+    lock: threading.RLock = field(default_factory=lambda: threading.RLock())  # noqa: PLW0108
 
 
 def full_of_results_condition(projects: set[str]) -> Condition:
