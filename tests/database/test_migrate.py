@@ -431,7 +431,7 @@ def test_a_frozen_migration_releases_its_locks(access: Access, monkeypatch: pyte
         access.migrate()
 
 
-def test_a_frozen_plan_releases_its_locks(access: Access, monkeypatch: pytest.MonkeyPatch):
+def test_a_plan_limits_the_idle_time_of_its_transaction(access: Access, monkeypatch: pytest.MonkeyPatch):
     def show_timeout(connection: psycopg.Connection[Any]) -> list[Any]:
         timeouts.extend(connection.execute("SHOW idle_in_transaction_session_timeout"))
         return []

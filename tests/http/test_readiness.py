@@ -99,13 +99,8 @@ def test_a_waiting_lock_on_a_sequence_fails_readiness(site: Site) -> None:
         with holder.transaction():
             holder.execute("SELECT nextval('stream_ids')")
             altered = threads.submit(waiter.execute, "ALTER SEQUENCE stream_ids CACHE 1")
-            until(
-                lambda: (
-                    holder.execute(
-                        "SELECT FROM pg_blocking_pids(%s) AS p WHERE p <> '{}'", [waiter.info.backend_pid]
-                    ).rowcount
-                )
-            )
+            is_blocked = "SELECT WHERE pg_blocking_pids(%s) <> '{}'"
+            until(lambda: holder.execute(is_blocked, [waiter.info.backend_pid]).rowcount)
             assert "locked" in fault(site)
         altered.result()
     assert not fault(site)

@@ -254,7 +254,7 @@ async def test_the_alert_does_not_advise_overriding_a_rate_limit(watched: Watche
     await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
     await watched.evaluate(f"UPDATE destination_health SET failing_since = now(), {change}", WAIT)  # noqa: S608
     [alert] = (await alerts.list_alerts(watched.operator, AlertQuery())).items
-    assert alert.detail.endswith("the service continues when the receiver allows it")
+    assert alert.detail.endswith("the receiver has asked for fewer requests, and the service retries automatically")
 
 
 async def test_the_alert_for_a_failing_destination_with_only_dead_letters_says_to_redrive(

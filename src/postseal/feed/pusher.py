@@ -459,7 +459,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 RETURNING url <> %(url)s
 """
 # This does not set `too_large_at`, because one large event can reduce the batch to a single item.
-# The 413 is recorded only to explain a pause. BACK_OFF would take it for a failed attempt.
+# The 413 is recorded only if it causes a pause, because BACK_OFF treats any recorded code as a failed attempt.
 SHRINK: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2),

@@ -153,9 +153,7 @@ _FIRST_QUEUED: LiteralString = (
     "FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1"
 )
 # `send-now` would override the pause that the receiver has asked for.
-_IS_LIMITED: LiteralString = (
-    "': the receiver limits its requests, and the service continues when the receiver allows it'"
-)
+_IS_LIMITED: LiteralString = "': the receiver has asked for fewer requests, and the service retries automatically'"
 DESTINATION_FAILS: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination, concat('fails with ', h.last_code, CASE
     WHEN d.disabled_at IS NULL AND d.highest > h.settled AND (h.last_code = 'status_429' OR h.paused_until > now())

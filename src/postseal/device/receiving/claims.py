@@ -181,7 +181,7 @@ class Claims:
         self.succeeded_s = -math.inf  # When a claim last worked.
         self._number = 0  # The highest number sent. It may not have arrived.
         self._was_throttled = False
-        self.unstarted: _SentClaim | None = None  # The latest claim, until it is empty or its commands may start.
+        self.unstarted: _SentClaim | None = None  # The latest claim, while a stop may still release all its leases.
 
     @property
     def max_bytes(self) -> int:

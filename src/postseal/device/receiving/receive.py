@@ -623,8 +623,9 @@ class Receiver:
                     verdict = "release" if must_release else self._dispatcher.dispatch(self._call, lease)
                     settlements.append(lease.make_settlement(verdict))
                 except BaseException as error:  # Commands that have not started must keep their attempts.
-                    may_have_run = not isinstance(error, Unreachable)  # The key set is fetched before the handler.
-                    settlements += [each.make_settlement("release") for each in leases[index + may_have_run :]]
+                    # Unreachable comes from the request for the key set, so the current handler has not run either.
+                    unstarted = leases[index:] if isinstance(error, Unreachable) else leases[index + 1 :]
+                    settlements += [each.make_settlement("release") for each in unstarted]
                     raise
             released = sum(settlement["verdict"] == "release" for _, settlement in settlements)
             report.deferred += released
