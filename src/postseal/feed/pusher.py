@@ -459,7 +459,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 RETURNING url <> %(url)s
 """
 # This does not set `too_large_at`, because one large event can reduce the batch to a single item.
-# The 413 is recorded only if it causes a pause, because BACK_OFF treats any recorded code as a failed attempt.
+# The 413 is recorded only if it causes a pause, so that the status explains the pause.
 SHRINK: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2),
@@ -469,7 +469,7 @@ SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2),
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # Throttling does not mark the webhook as failing if the pause ends within ten minutes of the last accepted batch.
-# A database fault marks the webhook as failing only if the previous attempt failed too.
+# A database fault marks the webhook as failing only if the previous attempt failed too, other than in SHRINK.
 # No delay is set if `send-now` reset `failures` during a retry.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
@@ -477,7 +477,7 @@ SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = 
     slowness = %(slowness)s, is_throttled = %(is_throttled)s, failed_position = %(failed_position)s,
     failing_since = CASE WHEN %(is_briefly_throttled)s
                               AND last_success_at BETWEEN now() - make_interval(secs => 600 - %(delay_s)s) AND now()
-                              OR NOT %(is_counted)s AND last_code IS NULL
+                              OR NOT %(is_counted)s AND (last_code IS NULL OR last_status = 413)
                          THEN failing_since ELSE least(failing_since, now()) END,
     retry_at = CASE WHEN failures = %(failures)s THEN now() + make_interval(secs => %(delay_s)s) END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s AND leased_until IS NOT NULL

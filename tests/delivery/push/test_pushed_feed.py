@@ -562,10 +562,14 @@ async def test_a_pause_after_a_413_shows_its_cause(project: Project):
     assert (await project.status()).last_status == 413
 
 
-async def test_a_413_and_one_database_fault_do_not_show_as_failing(project: Project, monkeypatch: pytest.MonkeyPatch):
-    async with receiving(response(413)) as receiver:
+@pytest.mark.parametrize("refusal", [response(413), response(413, "Retry-After: 5")])
+async def test_a_413_and_one_database_fault_do_not_show_as_failing(
+    project: Project, monkeypatch: pytest.MonkeyPatch, refusal: bytes
+):
+    async with receiving(refusal) as receiver:
         await project.create(receiver)
         assert await project.pusher.once() == 1
+        project.pass_time(5)
         monkeypatch.setattr("postseal.feed.pusher.FeedReader.read", Mock(side_effect=Unavailable()))
         assert await project.pusher.once() == 1
     status = await project.status()
@@ -594,6 +598,16 @@ async def test_a_seek_past_the_refused_events_ends_the_alert(project: Project):
         assert owner.execute(alert_rules.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 0
     status = await project.status()
     assert (status.failures, status.failing_since_ms, status.last_code, status.retry_at_ms) == (0, None, None, None)
+
+
+@pytest.mark.parametrize(("status", "advice"), [(429, "retries automatically"), (500, "`postseal webhook send-now`")])
+async def test_the_alert_advises_send_now_except_for_a_rate_limit(project: Project, status: int, advice: str):
+    async with receiving(response(status)) as receiver:
+        await project.create(receiver)
+        await project.pusher.once()
+    with as_owner(project.access) as owner:
+        [[_, _, detail]] = owner.execute(alert_rules.WEBHOOK_FAILS, {"tenant": "acme"})
+    assert detail.endswith(advice)
 
 
 async def test_a_request_in_flight_does_not_undo_send_now(project: Project):
