@@ -18,6 +18,7 @@ from postseal.database import migrate as migrations
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.migrate import migrate
 from postseal.database.pool import connect
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT
 from postseal.errors import Receipt, StartupError
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -97,6 +98,14 @@ def test_the_owner_refuses_a_pooler_if_another_role_can_plant_overloads(pooled: 
         pooled.migrate()
     pooled.check()
     assert replace(pooled, owner=f"{pooled.owner} options='-c search_path=pg_catalog'").migrate() == []
+
+
+def test_the_check_of_a_poolers_path_limits_its_idle_time(pooled: Access, monkeypatch: pytest.MonkeyPatch):
+    """A command that froze here would keep a session of the pooler."""
+    show_timeout = "SELECT current_setting('idle_in_transaction_session_timeout') WHERE %s::name[] IS NOT NULL"
+    monkeypatch.setattr("postseal.database.session.FIND_ROLE_IN_PATH", show_timeout)
+    with pytest.raises(StartupError, match=f"role {IDLE_IN_TRANSACTION_TIMEOUT}"):
+        pooled.migrate()
 
 
 @pytest.mark.parametrize(
