@@ -390,3 +390,45 @@ own_device._exit_now, subprocess.Popen = exit_now, start"""
     with receiving(home, script="exec sleep 60 2>&-", setup=setup) as process:
         assert process.wait(WAIT_LIMIT_S) == 143
     until(lambda: has_ended(int((home.parent / "pid").read_text())), within_s=30)
+
+
+START_FAULTS = {
+    "no descriptor": "subprocess.Popen = Mock(side_effect=OSError(errno.EMFILE, 'Too many open files'))",
+    "no process": "subprocess.Popen = Mock(side_effect=OSError(errno.EAGAIN, 'Resource temporarily unavailable'))",
+    "no memory": "subprocess.Popen = Mock(side_effect=OSError(errno.ENOMEM, 'Cannot allocate memory'))",
+    "no folder": "exec_handler.TemporaryDirectory = Mock(side_effect=OSError(errno.ENOSPC, 'No space left'))",
+    "no lock file": "exec_handler.system.child_options = Mock(side_effect=OSError(errno.EIO, 'I/O error'))",
+    "no thread for stdin": "exec_handler.start_timer = no_thread",
+    "no thread for the project": "receive.start_timer = no_thread",
+}
+
+
+@pytest.mark.usefixtures("unordered")
+@pytest.mark.parametrize("fault", START_FAULTS)
+def test_a_program_that_postseal_fails_to_start_costs_no_attempt(plane: Plane, home: Path, fault: str):
+    plane.deliver("sensor", 2, attempt_limit=1)
+    setup = f"""
+import errno, subprocess
+from unittest.mock import Mock
+from postseal.cli import exec_handler
+from postseal.device import Unreachable
+from postseal.device.receiving import claims
+claims.FIRST_CLAIM_SIZE, no_thread = 2, Mock(side_effect=Unreachable("a thread is needed", code="no_thread"))
+{START_FAULTS[fault]}"""
+    with receiving(home, setup=setup) as process:
+        errors = process.communicate(timeout=WAIT_LIMIT_S)[1]
+    [condition] = Device.inspect(home).conditions
+    assert (process.returncode, runs(home), condition.code == "handler_failed") == (1, [], False)
+    assert condition.text.partition(": ")[2] in errors
+    assert receive_rest(plane, home) == 2
+    assert Device.inspect(home).conditions == []
+
+
+def receive_rest(plane: Plane, home: Path) -> int:
+    """Return how many commands still run after all leases have ended."""
+    handled = list[object]()
+    with Device(home) as device:
+        for _ in range(4):
+            plane.make_due()
+            device.receive(handled.append)
+    return len(handled)

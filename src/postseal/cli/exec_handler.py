@@ -11,25 +11,27 @@ import stat
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack, suppress
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO
 
 from postseal.cli.output import record, say
 from postseal.device import Command, Reject, system
 from postseal.device.interrupts import holding
-from postseal.device.receiving.commands import Handler, HandlerUnusable
+from postseal.device.receiving.commands import Handler, HandlerNotStarted, HandlerUnusable
 from postseal.device.storage.files import file_error
 from postseal.device.storage.home import CODE_VARIABLE, HOME_VARIABLE, Home
 from postseal.device.system import start_timer
-from postseal.errors import DeviceError
+from postseal.errors import RETRIES, DeviceError
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 MAX_RESULT_CHARACTERS = 1 << 20  # A result of this size is already too large to send.
 INTERNAL_BLOCKS = 4_096  # On ext4, even root cannot use the last free blocks.
+NO_RESOURCE = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
+RESOURCE_ADVICE = f"{RETRIES} check the free memory and disk space, and the limits for open files and processes."
 
 _programs: set[int] = set()  # The process ids of the running `--exec` programs.
 _starting = threading.Lock()  # Held from the start of a program until it is in `_programs`.
@@ -49,16 +51,17 @@ def create(line: str, home: Home, timeout_s: int | None = None) -> Handler:
         raise DeviceError(f"there is no program {' '.join(program[:1])!r}", advice)
 
     def handle(command: Command) -> object:
-        # No other running program has this prefix. Containers can have different homes at the same path.
-        status = home.root.stat()
-        digest = hashlib.sha256(f"{status.st_dev} {status.st_ino} {command.project}".encode()).hexdigest()
-        prefix = f"postseal-result-{digest[:16]}-"
-        # The result comes in a file. A pipe would stay open for as long as any daemon that the program starts.
-        with _create_result_folder(home, prefix) as folder:
-            _remove_abandoned_folders(Path(folder), prefix)
-            file = Path(folder, "result")
-            # The program's own `postseal device send` must not use the default home, which may be another tenant's.
-            env = os.environ | home.export_owner() | {HOME_VARIABLE: str(home.root), "RESULT_FILE": str(file)}
+        with ExitStack() as stack:
+            with _preparing():
+                # No other running program has this prefix. Containers can have different homes at the same path.
+                status = home.root.stat()
+                digest = hashlib.sha256(f"{status.st_dev} {status.st_ino} {command.project}".encode()).hexdigest()
+                prefix = f"postseal-result-{digest[:16]}-"
+                # The result comes in a file. A pipe would stay open for as long as any daemon that the program starts.
+                file = Path(stack.enter_context(_create_result_folder(home, prefix)), "result")
+                _remove_abandoned_folders(file.parent, prefix)
+                # The program's own `postseal device send` must not use the default home, which may be another tenant's.
+                env = os.environ | home.export_owner() | {HOME_VARIABLE: str(home.root), "RESULT_FILE": str(file)}
             env.pop(CODE_VARIABLE, None)  # The program may print its environment, and a fleet code enrols more devices.
             lock_file = home.program_lock(command.project)
             exit_code = _run_program(program, json.dumps(record(command)) + "\n", env, lock_file, timeout_s)
@@ -79,6 +82,17 @@ def create(line: str, home: Home, timeout_s: int | None = None) -> Handler:
         return {"output": answer} if answer else None
 
     return handle
+
+
+@contextmanager
+def _preparing() -> Generator[None]:
+    """Raise HandlerNotStarted for a fault of the system. The program must not have started within the block."""
+    try:
+        yield
+    except DeviceError as error:
+        raise HandlerNotStarted(error.problem, advice=error.advice, code=error.code) from None
+    except OSError as error:
+        raise HandlerNotStarted(f"the program cannot be started: {error}", advice=RESOURCE_ADVICE) from None
 
 
 def _remove_abandoned_folders(own: Path, prefix: str) -> None:
@@ -104,22 +118,24 @@ def _create_result_folder(home: Home, prefix: str) -> TemporaryDirectory[str]:
 def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path, timeout_s: int | None) -> int:
     """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
     with holding(_starting), ExitStack() as stack:
+        with _preparing():
+            try:
+                options = stack.enter_context(system.child_options(lock_file))
+            except OSError as error:
+                raise file_error(lock_file, "written", error) from None
+            options |= {"stdin": _open_input(stdin), "stdout": _choose_output(1), "stderr": _choose_output(2)}
+            stack.callback(os.close, options["stdin"])
         try:
-            options = stack.enter_context(system.child_options(lock_file))
+            child = subprocess.Popen(program, env=env, **options)
         except OSError as error:
-            raise file_error(lock_file, "written", error) from None
-        options |= {"stdout": _choose_output(1), "stderr": _choose_output(2)}
-        try:
-            child = subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options)
-        except OSError as error:
+            if error.errno in NO_RESOURCE:  # `Popen` raises these before the program's exec, or for its failure.
+                raise HandlerNotStarted(f"the program cannot be started: {error}", advice=RESOURCE_ADVICE) from None
             if error.errno not in (errno.ENOENT, errno.ENOEXEC):  # ENOENT can mean the script's interpreter.
                 raise
             advice = "A script needs LF line endings, and a first line such as `#!/bin/sh` with an installed program."
             raise HandlerUnusable(f"{program[0]} or its interpreter cannot start", advice) from None
         _programs.add(child.pid)
     try:
-        # Write in a thread, because a daemon may keep the pipe open without reading. A file would need disk space.
-        start_timer(0, _write_and_close, child.stdin, stdin)
         return child.wait(timeout_s)
     except subprocess.TimeoutExpired:
         if not system.kill_child(child.pid) and child.poll() is None:
@@ -148,9 +164,21 @@ def _choose_output(descriptor: int) -> int | None:
     return subprocess.DEVNULL if faults.poll(0) else None
 
 
-def _write_and_close(pipe: IO[str], text: str) -> None:
-    with suppress(OSError), pipe:  # The program need not read its input.
-        pipe.write(text)
+def _open_input(text: str) -> int:
+    """Return a pipe with this text. A file would need disk space."""
+
+    def write() -> None:
+        with suppress(OSError), os.fdopen(writing, "w") as pipe:  # The program need not read its input.
+            pipe.write(text)
+
+    reading, writing = os.pipe()
+    try:
+        start_timer(0, write)  # A daemon may keep the pipe open without reading.
+    except DeviceError:
+        os.close(reading)
+        os.close(writing)
+        raise
+    return reading
 
 
 def is_running() -> bool:

@@ -12,7 +12,7 @@ import msgspec
 
 from postseal.device.logs import log
 from postseal.device.sending.events import Event
-from postseal.errors import DeviceError
+from postseal.errors import DeviceError, Unreachable
 from postseal.wire.envelope import canonical_json
 from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, RESULT_KEY_PREFIX, encode_value
 
@@ -60,6 +60,12 @@ class HandlerUnusable(DeviceError):
     """A handler cannot start. The status shows this error's text and advice, and the service retries the command."""
 
     code = "handler_failed"
+
+
+class HandlerNotStarted(Unreachable):
+    """A fault on postseal's side has kept a handler from starting. The command is released, and keeps its attempt."""
+
+    code = "handler_not_started"
 
 
 Handler = Callable[[Command], object]

@@ -16,6 +16,7 @@ from postseal.device.logs import log, name_projects
 from postseal.device.receiving.claims import Delivery
 from postseal.device.receiving.commands import (
     Command,
+    HandlerNotStarted,
     Handlers,
     HandlerUnusable,
     fingerprint,
@@ -160,6 +161,8 @@ class Dispatcher:
             return "release"
         try:
             result = Result(command.sequence, identity, digest, run_handler(handler, command))
+        except HandlerNotStarted:
+            raise
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
             log.exception("command %s failed and may be retried", command.id)
             if isinstance(error, HomeUnusable | HandlerUnusable):

@@ -623,7 +623,7 @@ class Receiver:
                     verdict = "release" if must_release else self._dispatcher.dispatch(self._call, lease)
                     settlements.append(lease.make_settlement(verdict))
                 except BaseException as error:  # Commands that have not started must keep their attempts.
-                    # Unreachable comes from the request for the key set, so the current handler has not run either.
+                    # After Unreachable, the current handler has not run either: it lacked the key set or a resource.
                     unstarted = leases[index:] if isinstance(error, Unreachable) else leases[index + 1 :]
                     settlements += [each.make_settlement("release") for each in unstarted]
                     raise
@@ -649,11 +649,16 @@ class Receiver:
 
         settlements: list[Settlement] = []
         if self._call.has_threads or self.on_slow:
-            for project in dict.fromkeys(delivery.project for delivery in claim.items):
-                own = [lease for lease in leases if lease.delivery.project == project]
-                self._start_thread(project, partial(handle_in_thread, own))
-                if not self._call.has_threads:
-                    self._wait_for_thread(project)
+            try:
+                for project in dict.fromkeys(delivery.project for delivery in claim.items):
+                    own = [lease for lease in leases if lease.delivery.project == project]
+                    self._start_thread(project, partial(handle_in_thread, own))
+                    leases = [lease for lease in leases if lease.delivery.project != project]
+                    if not self._call.has_threads:
+                        self._wait_for_thread(project)
+            except DeviceError:  # No thread can start.
+                self._settlements.add(lease.make_settlement("release") for lease in leases)
+                raise
         else:
             try:
                 handle_all(leases, settlements)
