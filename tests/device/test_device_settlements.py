@@ -13,8 +13,10 @@ from hostile import answer, between, listening
 from plane import Opened, Plane, set_url
 
 from postseal.device import Command, Device, Unreachable, background
+from postseal.device.identity import read_identity
 from postseal.device.network import http
 from postseal.device.receiving import claims, dispatch, receive, settlements
+from postseal.device.storage.locks import IdentityChanged
 from postseal.device.system import uptime_s
 from until import WAIT_LIMIT_S
 
@@ -49,6 +51,35 @@ def test_the_next_run_settles_before_it_claims(plane: Plane, home: Path, opened:
     assert (device := opened(home)).receive(print).handled == 1
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,), (1,)]
     assert (device.status().conditions, (home / "settlements").exists()) == ([], False)
+
+
+@pytest.mark.usefixtures("late_results")
+@pytest.mark.parametrize("change", ["credential", "key"])
+def test_saved_settlements_outlast_a_renewal(plane: Plane, home: Path, opened: Opened, change: str):
+    fail_to_settle(plane, home)
+    before = read_identity((device := opened(home))._store)
+    if change == "key":
+        device.rotate_key()
+    else:
+        device._store.write("UPDATE device SET credential_renews_ms = 1")
+        device._workers.renewer.renew_if_due(threading.Event())
+    after = read_identity(device._store)
+    assert (after.credential, after.keyid) != (before.credential, before.keyid)
+    plane.make_due()
+    device.receive(print)
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,), (1,)]
+
+
+def test_a_receiver_does_not_pass_its_settlements_to_the_homes_next_tenant(plane: Plane, home: Path, device: Device):
+    plane.deliver("sensor")
+    with refusing(plane, device), pytest.raises(Unreachable):
+        device.receive(print)
+    previous = device._workers.receiver
+    plane.with_tenant().enrol(home, "sensor")
+    with pytest.raises(IdentityChanged):
+        previous.receive(print, wait_s=0, stop=threading.Event())
+    with Device(home) as run, refusing(plane, run):
+        assert run.receive(print).claimed == 0
 
 
 @pytest.mark.parametrize("head_start_s", [0.0, WAIT_LIMIT_S])

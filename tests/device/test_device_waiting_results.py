@@ -150,6 +150,7 @@ def test_command_with_a_waiting_result_does_not_run_again(
     send(commands)
     with Device(home) as device, pytest.raises(HomeUnusable):
         device.receive(lambda _: device.close())
+    (home / "settlements").unlink()  # The service must repeat the command.
     plane.make_due()
     monkeypatch.setattr(Store, "growing", full)
     assert opened(home).receive(echo).duplicates == 1

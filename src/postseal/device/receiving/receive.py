@@ -118,7 +118,7 @@ class Receiver:
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self.delay = Delay(home.conditions)
-        self._settlements = Settlements(self._claims, http, home.settlements)
+        self._settlements = Settlements(self._claims, http, home)
         self._call, self._dispatcher = _Call(), Dispatcher(home, store, outbox, results, self._keys)
         self._watcher, self._failures = self._dispatcher.watcher, self._dispatcher.failures
 
@@ -164,6 +164,7 @@ class Receiver:
             self._home.lock("receiving", stop, timeout_s=0 if handler is None else None) as is_locked,
         ):
             if is_locked:
+                self._settlements.resume(read_identity(self._store))
                 self._call = _Call(
                     handler,
                     report,
@@ -234,7 +235,6 @@ class Receiver:
         call = self._call
         stop, in_threads = self._claims.stop, call.has_threads  # `_wait_for_thread` can replace both.
         self._watcher.resume()
-        self._settlements.resume()
         poll_ends_s, is_interrupted = uptime_s() + wait_s, False
         try:
             call.postponed = set() if in_threads or call.handler is None else self._watcher.crashed_projects

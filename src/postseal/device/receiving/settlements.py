@@ -11,15 +11,15 @@ import os
 import threading
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from postseal.device.identity import Identity
 from postseal.device.network.http import HttpClient
 from postseal.device.network.responses import Response, advise_on_request
 from postseal.device.receiving.claims import Claims
-from postseal.device.storage.locks import IdentityChanged
+from postseal.device.storage.home import Home
 from postseal.device.system import uptime_s
 from postseal.errors import RETRIES, DeviceError, RequestLost, Unreachable
 from postseal.private_files import open_private
@@ -54,8 +54,9 @@ def confirm_settlements(response: Response, items: Iterable[Mapping[str, object]
 class Settlements:
     """The unconfirmed settlements of one receiver. Only one thread at a time may add or send those of a project."""
 
-    def __init__(self, claims: Claims, http: HttpClient, file: Path) -> None:
-        self._claims, self._http, self._file = claims, http, file
+    def __init__(self, claims: Claims, http: HttpClient, home: Home) -> None:
+        self._claims, self._http, self._home = claims, http, home
+        self._owner = b""  # The device of the settlements. Renewals of its credential or key do not change this.
         self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The project that failed last comes last.
         self.connections: dict[str, HttpClient] = {}  # The requests of `send_on_own_connection`, by project.
         self.spare, self._spare_lock = HttpClient(http.session), threading.Lock()  # Saves a handshake per command.
@@ -70,18 +71,20 @@ class Settlements:
         """Try to leave the unconfirmed settlements to the next receiver. The caller holds the `receiving` lock."""
         if settlements := [each for own in self.unconfirmed.copy().values() for each in own]:
             body = msgspec.msgpack.encode((self._claims.succeeded_s, settlements))  # `is_hopeless` needs that time.
-            with suppress(OSError, DeviceError, IdentityChanged):
-                content = self._hash(body) + body
-                with os.fdopen(open_private(self._file, os.O_TRUNC), "wb") as opened:
-                    opened.write(content)
+            with suppress(OSError):
+                if not self._home.is_absent():
+                    with os.fdopen(open_private(self._home.settlements, os.O_TRUNC), "wb") as opened:
+                        opened.write(self._hash(body) + body)
 
-    def resume(self) -> None:
+    def resume(self, identity: Identity) -> None:
         """Take over the saved settlements. Call this after taking the `receiving` lock."""
+        self._http.session.endpoint()  # Raises IdentityChanged if the settlements in memory are another device's.
+        self._owner = f"{identity.tenant} {identity.tenant_created_at_us} {identity.device} ".encode()
         self.connections.clear()  # A forked child inherits these, but not the threads.
         with suppress(OSError):
-            content = self._file.read_bytes()
+            content = self._home.settlements.read_bytes()
             digest = self._hash(body := content[hashlib.sha256().digest_size :])
-            self._file.unlink()  # A time limit could otherwise end every run at a settlement that hangs.
+            self._home.settlements.unlink()  # A time limit could otherwise end every run at a settlement that hangs.
             if content.startswith(digest):
                 succeeded_s, saved = msgspec.msgpack.decode(body, type=tuple[float, list[Settlement]])
                 known, now_s = [item for own in self.unconfirmed.values() for _, item in own], uptime_s()
@@ -92,9 +95,8 @@ class Settlements:
                 )
 
     def _hash(self, body: bytes) -> bytes:
-        """Hash the body with the credential, so that neither a damaged file nor another enrolment's file matches."""
-        _, credential = self._http.session.endpoint()
-        return hashlib.sha256(f"{credential} ".encode() + body).digest()
+        """Hash the body with its owner, so that neither a damaged file nor another device's file matches."""
+        return hashlib.sha256(self._owner + body).digest()
 
     def find_late_projects(self) -> set[str]:
         """Return the projects in which a claim would count an unconfirmed settlement's lease as a failure."""
