@@ -489,7 +489,7 @@ def test_repeated_command_whose_result_was_pruned_gets_one_result(
     """The service lacks the settlement. After a restore, it also lacks the result."""
     command = send(commands)
     with monkeypatch.context() as patched:
-        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        patched.setattr(device._workers.receiver._settlements, "add", lambda _: None)
         device._workers.receiver.receive(echo, wait_s=0, stop=threading.Event())  # This does not sync.
     if has_arrived:
         device.sync()
@@ -509,7 +509,7 @@ def test_repeated_command_with_a_damaged_result_is_settled(
 ):
     send(commands)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        patched.setattr(device._workers.receiver._settlements, "add", lambda _: None)
         device.receive({})
     device._store.write("UPDATE events SET payload = CAST(replace(payload, ?, '\"x\"') AS blob)", damaged)
     plane.make_due()
@@ -524,7 +524,7 @@ def test_repeated_command_with_a_damaged_record_is_not_run_again(
 ):
     send(commands)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        patched.setattr(device._workers.receiver._settlements, "add", lambda _: None)
         device.receive({})
     device._store.write("UPDATE received SET event_identity = ?", damaged)
     plane.make_due()

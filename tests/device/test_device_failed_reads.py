@@ -49,7 +49,7 @@ def failing_reads(numbers: Container[int], fault: str = "open") -> Generator[lis
 def unsettled_on_a_full_disk() -> Generator[None]:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", Mock(side_effect=OutboxFull("the disk is full")))
-        patched.setattr(receive.Receiver, "_settle", Mock())
+        patched.setattr(receive.Settlements, "add", Mock())
         yield
 
 
@@ -80,7 +80,7 @@ def test_a_stored_result_replaces_the_lost_record_of_its_command(plane: Plane, d
     handler = Mock(return_value={"run": 1})
     plane.deliver("sensor")
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(receive.Receiver, "_settle", Mock())
+        patched.setattr(receive.Settlements, "add", Mock())
         device.receive(handler)
     device._store.write("DELETE FROM received")
     plane.make_due()

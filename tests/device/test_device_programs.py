@@ -432,3 +432,63 @@ def receive_rest(plane: Plane, home: Path) -> int:
             plane.make_due()
             device.receive(handled.append)
     return len(handled)
+
+
+@pytest.mark.usefixtures("unordered", "late_results")
+@pytest.mark.parametrize("mode", ["quick", "slow", "follow"])
+def test_a_signal_costs_only_the_running_command_an_attempt(plane: Plane, home: Path, mode: str):
+    plane.deliver("sensor", 3, attempt_limit=1)
+    plane.deliver("sensor", project="zeus", attempt_limit=1)
+    # The second run in apollo hangs.
+    script = """grep -q apollo || exit 0; echo run >> "$1/runs"; [ "$(wc -l < "$1/runs")" = 1 ] || exec sleep 600"""
+    setup = f"""
+from postseal.device.receiving import claims
+claims.FIRST_CLAIM_SIZE, receive.SLOW_HANDLER_S = 8, {0 if mode == "slow" else 600}
+def handle_claim(receiver, claim, handle_claim=receive.Receiver._handle_claim):
+    claim.items.sort(key=lambda item: (item.project, item.sequence))
+    handle_claim(receiver, claim)
+receive.Receiver._handle_claim = handle_claim"""
+    with receiving(home, *["--follow"] * (mode == "follow"), script=script, setup=setup) as process:
+        until(lambda: len(runs(home)) == 2 and (mode == "quick" or "delivered" in plane.states("sensor")))
+        process.terminate()
+        if mode == "follow":
+            assert process.stderr
+            assert any("A second signal" in line for line in process.stderr)
+            process.terminate()
+        assert process.wait(WAIT_LIMIT_S) == 143
+    assert receive_rest(plane, home) == (2 if mode == "quick" else 1)
+    assert plane.states("sensor") == ["delivered", "delivered", "dead", "delivered"]
+
+
+def test_a_signal_during_a_program_releases_a_claim_in_transit(plane: Plane, home: Path):
+    plane.deliver("sensor", attempt_limit=1)
+    setup = """
+from postseal.device.receiving import claims
+own_device.EXIT_WAIT_S = claims.STOP_WAIT_S = 600
+def read_claim(response, token, read_claim=claims._read_claim):
+    if b"zeus" in response.body:
+        signal.raise_signal(signal.SIGTERM)
+    return read_claim(response, token)
+claims._read_claim = read_claim"""
+    with receiving(home, setup=setup) as process:
+        until(lambda: runs(home))
+        plane.deliver("sensor", project="zeus", attempt_limit=1)
+        assert process.wait(WAIT_LIMIT_S) == 143
+    assert (receive_rest(plane, home), sorted(plane.states("sensor"))) == (1, ["dead", "delivered"])
+
+
+@pytest.mark.usefixtures("unordered")
+def test_a_signal_does_not_release_a_running_command_with_the_rest_of_its_download(plane: Plane, home: Path):
+    plane.deliver("sensor", attempt_limit=1)
+    setup = """
+from postseal.device.receiving import claims
+own_device.EXIT_WAIT_S, claims.STOP_WAIT_S, receive.SLOW_HANDLER_S = 600, 600, 600
+def handle_claim(receiver, claim, handle_claim=receive.Receiver._handle_claim):
+    receiver._claims.downloads["apollo"] = claims.Download(receiver._claims._latest, claim.items[0], 0, is_split=True)
+    handle_claim(receiver, claim)
+receive.Receiver._handle_claim = handle_claim"""
+    with receiving(home, setup=setup) as process:
+        until(lambda: runs(home))
+        process.terminate()
+        assert process.wait(WAIT_LIMIT_S) == 143
+    assert receive_rest(plane, home) == 0

@@ -15,7 +15,7 @@ from postseal.device.receiving import commands, receive
 @pytest.fixture(autouse=True)
 def lost_settlements(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the service offer each command again."""
-    monkeypatch.setattr(receive.Receiver, "_settle", Mock())
+    monkeypatch.setattr(receive.Settlements, "add", Mock())
 
 
 @pytest.mark.parametrize("error", [sqlite3.InternalError, KeyboardInterrupt])

@@ -278,7 +278,7 @@ def test_an_interrupted_claim_leaves_the_status_of_a_device_that_no_longer_recei
 def test_a_duplicate_ends_the_condition_of_its_command(plane: Plane, home: Path, device: Device, opened: Opened):
     plane.deliver("sensor")
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        patched.setattr(device._workers.receiver._settlements, "add", lambda _: None)
         device._workers.receiver.receive(print, wait_s=0, stop=threading.Event())  # This does not sync.
     device._home.conditions.report("commands of apollo", "unreachable", "a command was lost in transit")
     plane.make_due()

@@ -83,7 +83,7 @@ def test_commands_run_once_on_a_full_disk(
         sent = [send(commands, number) for number in range(3)]
         (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free))
         with Device(disk / "home") as device, pytest.MonkeyPatch.context() as patched:
-            patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+            patched.setattr(device._workers.receiver._settlements, "add", lambda _: None)
             assert device.receive(echo).handled == 1
         plane.make_due()
         with Device(disk / "home") as device:
@@ -212,7 +212,7 @@ def test_results_and_settlements_in_memory_do_not_reach_another_tenant(
     with monkeypatch.context() as patched, suppress(OutboxFull):
         patched.setattr(Store, "growing", full)
         patched.setattr(results, "write_waiting", lambda *_: False)
-        patched.setattr(receiver, "_settle", receiver._settlements.add)
+        patched.setattr(receiver, "_settle", lambda _: None)
         device.receive(lambda _: None)
     other.enrol(home, "sensor", adds_key=other is plane)
     plane.query("UPDATE queue SET due_at = 'infinity' WHERE tenant = %s")  # Another service would lack the command.
@@ -261,7 +261,7 @@ def test_damaged_waiting_result_is_named_and_neither_sent_nor_computed_again(
     command = send(commands, 7)
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)
-        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        patched.setattr(device._workers.receiver._settlements, "add", lambda _: None)
         device.receive(echo)
         (home / "results").write_bytes((home / "results").read_bytes().replace(intact, damaged))
         plane.make_due()
@@ -337,7 +337,7 @@ def test_no_command_runs_for_a_while_if_the_results_are_unreadable(
     send(commands)
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)
-        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        patched.setattr(device._workers.receiver._settlements, "add", lambda _: None)
         assert device.receive(echo).handled == 1
     plane.make_due()
     code = """

@@ -513,13 +513,17 @@ class _Receiver(Device):
             for subject, condition in self._home.conditions.logged.copy().items():
                 if subject.startswith(("receiving", *RECEIVE_SUBJECTS)):
                     say(str(condition).replace(RETRIES, NEXT_RUN_RETRIES))
-            if not exec_handler.is_running():
-                self._workers.receiver.release_missing(is_call_abandoned=True)
+            self._workers.receiver.release_missing(is_call_abandoned=True)
 
         with suppress(DeviceError):  # The interrupted code may hold a lock that the report needs.
             start_timer(0, report).join(EXIT_WAIT_S)
         if self._on_slow:  # Programs run in other threads, and one may have finished.
             self._workers.receiver.prepare_exit()
+        self.exit_now(number, frame)
+
+    def exit_now(self, number: int, frame: object) -> NoReturn:
+        """Exit like `_exit_now`. Only the running commands lose an attempt."""
+        self._workers.receiver.release_unstarted()
         _exit_now(number, frame)
 
 
@@ -550,7 +554,7 @@ def _receive(args: Namespace) -> None:
     handler = exec_handler.create(args.exec, home, args.timeout) if args.exec else print_command
     with _open_or_report(home, partial(_Receiver, args)) as device:
         if args.follow:
-            _stay_connected(device, handler)
+            _stay_connected(device, handler, device.exit_now)
             if reader_left.is_set():
                 fail("the reader of stdout has ended. Start the pipeline again to receive further commands.")
             return
@@ -616,7 +620,9 @@ def _list_stop_signals() -> list[int]:
     return [signal.SIGTERM, signal.SIGHUP]
 
 
-def _stay_connected(device: Device, handler: Handler | None) -> None:
+def _stay_connected(
+    device: Device, handler: Handler | None, exit_now: Callable[[int, object], NoReturn] = _exit_now
+) -> None:
     """The first signal waits for the running handlers, and the second does not."""
     received = list[int]()  # Not an Event, on which nested signal handlers would deadlock.
     for number in (signal.SIGINT, *_list_stop_signals()):
@@ -626,7 +632,7 @@ def _stay_connected(device: Device, handler: Handler | None) -> None:
         while not received:
             time.sleep(0.2)
         for number in (signal.SIGINT, signal.SIGTERM):  # A closed terminal can send SIGHUP twice.
-            signal.signal(number, _exit_now)
+            signal.signal(number, exit_now)
         if exec_handler.is_running():
             logging.getLogger("postseal.device").info("waiting for the program to end. A second signal kills it.")
         raise KeyboardInterrupt  # Without an exception, leaving the block could still start its first command.

@@ -255,10 +255,11 @@ class Claims:
             self._bytes_ceiling, self._max_bytes = failed_bytes // 2, MIN_CLAIM_BYTES
             self._ceiling_ends_s = uptime_s() + CEILING_S
 
-    def release_missing(self) -> None:
+    def release_missing(self, busy: Container[str] = ()) -> None:
         """Try to release the commands that have not arrived, so that they keep their attempts.
 
         The release also supersedes an abandoned long poll, which a gateway may keep open.
+        It leaves out the downloads of `busy` projects, because it would include the commands that have arrived.
         """
         if self.lost or self.downloads:
             self.size = 1  # A short `connected()` block ends before rule 10 applies.
@@ -271,7 +272,8 @@ class Claims:
         if (lost := self.lost or self.unstarted) and release(lost):
             self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
         for project, download in self.downloads.copy().items():
-            if release(download.claim, only=[project]):  # After a failure, go on: only the response may be late.
+            # After a failure, go on: only the response may be late.
+            if project not in busy and release(download.claim, only=[project]):
                 self.downloads.pop(project, None)
 
     def _post_briefly(self, request: dict[str, object], max_s: float) -> bool:

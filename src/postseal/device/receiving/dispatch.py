@@ -9,6 +9,7 @@ from collections.abc import Container
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
+from uuid import UUID
 
 from postseal import tracing
 from postseal.device.interrupts import holding
@@ -89,9 +90,15 @@ class Handling:
     report: ReceiveReport = field(default_factory=ReceiveReport)
     has_ended_in_handler: bool = False  # An exception such as SystemExit has left a handler, and ends the call.
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
+    # The leases without a verdict or a handler. Only the thread that removes a lease may start or release it.
+    unstarted: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])
     # Guards the waiting results. It is reentrant, because a signal handler takes it in `Receiver.prepare_exit`.
     # The lambda looks up the class late, because gevent may replace it after this import.
     lock: threading.RLock = field(default_factory=lambda: threading.RLock())  # noqa: PLW0108
+
+    def take(self, lease: Lease) -> bool:
+        """Remove the lease from `unstarted`. Return False if an exit has taken it first."""
+        return self.unstarted.pop(lease.delivery.delivery, None) is not None
 
 
 def full_of_results_condition(projects: set[str]) -> Condition:
@@ -157,7 +164,7 @@ class Dispatcher:
         elif command.project in self.find_full_projects():  # One claim can have many commands.
             return "release"
         # The disk may have failed during the long poll. The verification may have waited for the key set.
-        if handler is None or not self._is_writable(call) or lease.is_late:
+        if handler is None or not self._is_writable(call) or lease.is_late or not call.take(lease):
             return "release"
         try:
             result = Result(command.sequence, identity, digest, run_handler(handler, command))

@@ -193,13 +193,24 @@ class Receiver:
         self._store.is_stopping = True  # A result that cannot enter the outbox soon goes into the reserved file.
         self._call.lock.acquire(timeout=RECORD_WAIT_S)  # The lock is never released.
 
+    def release_unstarted(self) -> None:
+        """Before an immediate exit, save the verdicts so far, and a release for each command that waits."""
+        call, releases = self._call, list[Settlement]()
+        with suppress(KeyError):
+            while True:
+                releases.append(call.unstarted.popitem()[1].make_settlement("release"))
+        # Outside a handler, the signal may be due to a settlement that hangs. That must end only one run.
+        if call.thread_id is not None and (releases or call.threads or self.is_handling):
+            self._settlements.save(*releases)
+
     def release_missing(self, *, is_call_abandoned: bool) -> None:
         """After a stop, try to release the commands that were claimed but have not arrived.
 
         An abandoned call still holds the lock, and the process may exit before that call releases them.
         """
         if is_call_abandoned:
-            self._claims.release_missing()
+            waiting = {lease.delivery.project for lease in self._call.unstarted.copy().values()}
+            self._claims.release_missing(busy=waiting | self._watcher.running)
         elif (self._claims.lost or self._claims.downloads) and not self._call.has_tried_release:
             with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):
                 self._claims.release_missing()
@@ -307,7 +318,7 @@ class Receiver:
             self._dispatcher.require_room(self._call)
             self._keys.refresh()
             if self._settlements.unconfirmed:
-                self._settle([])
+                self._settle(set())
             is_omitted = self._call.has_threads and (lost := self._claims.lost) and lost.listing
             if self._recover_claim() and not is_omitted:
                 repeats = 0
@@ -612,20 +623,21 @@ class Receiver:
         leases, report, has_started = self._secure_leases(claim), self._call.report, False
         report.projects.update(delivery.project for delivery in claim.items)
         self._check_streams(leases)
+        self._call.unstarted.update({lease.delivery.delivery: lease for lease in leases})
         self._claims.unstarted = None  # From here on, each lease gets its own verdict.
 
-        def handle_all(leases: list[Lease], settlements: list[Settlement]) -> None:
+        def handle_all(leases: list[Lease]) -> None:
             nonlocal has_started
+            settlements: list[Settlement] = []
             for index, lease in enumerate(leases):
                 try:
                     must_release = self._must_release()
                     self._call.omitted.discard(lease.delivery.project)  # A block that ends may set `stop` from here on.
                     verdict = "release" if must_release else self._dispatcher.dispatch(self._call, lease)
-                    settlements.append(lease.make_settlement(verdict))
+                    settlements += self._decide([lease], verdict)
                 except BaseException as error:  # Commands that have not started must keep their attempts.
                     # After Unreachable, the current handler has not run either: it lacked the key set or a resource.
-                    unstarted = leases[index:] if isinstance(error, Unreachable) else leases[index + 1 :]
-                    settlements += [each.make_settlement("release") for each in unstarted]
+                    self._decide(leases[index:] if isinstance(error, Unreachable) else leases[index + 1 :], "release")
                     raise
             released = sum(settlement["verdict"] == "release" for _, settlement in settlements)
             report.deferred += released
@@ -640,34 +652,32 @@ class Receiver:
             self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
             prune_received(self._store)
 
-        def handle_in_thread(leases: list[Lease]) -> None:
-            settlements: list[Settlement] = []
-            try:
-                handle_all(leases, settlements)
-            finally:
-                self._settlements.add(settlements)
-
-        settlements: list[Settlement] = []
         if self._call.has_threads or self.on_slow:
             try:
                 for project in dict.fromkeys(delivery.project for delivery in claim.items):
                     own = [lease for lease in leases if lease.delivery.project == project]
-                    self._start_thread(project, partial(handle_in_thread, own))
+                    self._start_thread(project, partial(handle_all, own))
                     leases = [lease for lease in leases if lease.delivery.project != project]
                     if not self._call.has_threads:
                         self._wait_for_thread(project)
             except DeviceError:  # No thread can start.
-                self._settlements.add(lease.make_settlement("release") for lease in leases)
+                self._decide(leases, "release")
                 raise
         else:
             try:
-                handle_all(leases, settlements)
+                handle_all(leases)
             except BaseException:
-                self._settlements.add(settlements)
                 self._settlements.save()  # The next call or process sends them.
                 raise
         if not self._call.has_threads:
-            self._settle(settlements)
+            self._settle({delivery.project for delivery in claim.items})
+
+    def _decide(self, leases: list[Lease], verdict: str) -> list[Settlement]:
+        """Keep the settlements at once, so that an exit during a later handler saves them."""
+        self._settlements.add(settlements := [lease.make_settlement(verdict) for lease in leases])
+        for lease in leases:
+            self._call.take(lease)
+        return settlements
 
     def _wait_for_thread(self, project: str) -> None:
         """Wait for the only thread. Once the handlers have been slow, switch to threads for the rest of the call."""
@@ -724,10 +734,9 @@ class Receiver:
             self._call.threads[project] = uptime_s()
             return thread
 
-    def _settle(self, settlements: list[Settlement]) -> None:
-        """Send these settlements, and the unconfirmed ones of the projects that are not paused."""
-        self._settlements.add(settlements)
-        paused, failures = self._find_paused_projects() - {item["project"] for _, item in settlements}, 0
+    def _settle(self, handled: set[str]) -> None:
+        """Send the settlements of the `handled` projects, and those of the projects that are not paused."""
+        paused, failures = self._find_paused_projects() - handled, 0
         claim_at_s = time.monotonic() + HEAD_START_S
         for project in [project for project in self._settlements.unconfirmed.copy() if project not in paused]:
             if self._call.has_threads:

@@ -67,9 +67,12 @@ class Settlements:
             project = str(settlement[1]["project"])
             self.unconfirmed[project] = [*self.unconfirmed.get(project, ()), settlement][-MAX_SETTLEMENTS:]
 
-    def save(self) -> None:
-        """Try to leave the unconfirmed settlements to the next receiver. The caller holds the `receiving` lock."""
-        if settlements := [each for own in self.unconfirmed.copy().values() for each in own]:
+    def save(self, *further: Settlement) -> None:
+        """Try to leave the unconfirmed settlements to the next receiver. The caller holds the `receiving` lock.
+
+        A signal handler calls this, so it must take no lock.
+        """
+        if settlements := [each for own in (*self.unconfirmed.copy().values(), further) for each in own]:
             body = msgspec.msgpack.encode((self._claims.succeeded_s, settlements))  # `is_hopeless` needs that time.
             with suppress(OSError):
                 if not self._home.is_absent():
