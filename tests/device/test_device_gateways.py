@@ -256,6 +256,24 @@ def test_the_end_of_a_delay_is_not_logged_as_prompt_delivery_while_settling_fail
     assert recoveries == ["claims for commands succeed promptly again"]
 
 
+@pytest.mark.usefixtures("unordered")
+def test_new_commands_do_not_log_a_recovery_while_settling_fails(
+    plane: Plane, device: Device, caplog: pytest.LogCaptureFixture
+):
+    """Regression: each command logged "receiving works again", and then the same fault."""
+    caplog.set_level("INFO", "postseal.device.conditions")
+    with gateway(plane, device, lambda request: answer("403 X", b"<html>") if b"/settle" in request else None):
+        for _ in range(3):
+            plane.deliver("sensor")
+            with pytest.raises(Unreachable, match="cannot be settled"):
+                device.receive(print)
+        [condition] = device.status().conditions
+        assert caplog.messages == [str(condition)]
+    set_url(device, plane.url)
+    device.receive(print)
+    assert (device.status().conditions, caplog.messages[1:]) == ([], ["settling in apollo works again"])
+
+
 def test_an_outage_is_not_reported_as_a_rate_limit(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: a second condition advised raising the gateway's limits until the outage ended."""
     monkeypatch.setattr(http, "NOTABLE_DELAY_S", 0.0)

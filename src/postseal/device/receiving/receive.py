@@ -158,6 +158,7 @@ class Receiver:
         is_short_poll = in_threads and wait_s > 0 and uptime_s() < self._claims.short_polls_until_s
         if self._settlements.unconfirmed and self._home.is_locked("receiving"):
             self._settlements.repeat_without_lock()  # The process that has taken the lock may not know them.
+        unsettled = None
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (
             self._conditions.watch("receiving", stop),
@@ -174,7 +175,9 @@ class Receiver:
                     finishes_claim=finishes_claim,
                 )
                 self._claims.stop = stop
-                self._run_call(wait_s, is_short_poll=is_short_poll)
+                unsettled = self._run_call(wait_s, is_short_poll=is_short_poll)
+        if unsettled:  # It has its own condition. As `receiving`, the next command would clear it.
+            raise unsettled
         if is_short_poll and not report.claimed:
             stop.wait(SHORT_POLL_PAUSE_S)
         return report
@@ -241,8 +244,8 @@ class Receiver:
         """Close the idle connection of the projects' threads."""
         self._settlements.spare.close()
 
-    def _run_call(self, wait_s: int, *, is_short_poll: bool) -> None:
-        """Claim, handle and settle while the call holds the lock. Raises the first error of a paused project."""
+    def _run_call(self, wait_s: int, *, is_short_poll: bool) -> Unreachable | None:
+        """Claim, handle and settle under the lock. Raise a paused project's error, or else return a settlement's."""
         call = self._call
         stop, in_threads = self._claims.stop, call.has_threads  # `_wait_for_thread` can replace both.
         self._watcher.resume()
@@ -275,8 +278,10 @@ class Receiver:
             if is_interrupted or (in_threads and stop.is_set()):
                 call.has_tried_release = True
                 self._claims.release_missing()
-        if error := next(iter(call.errors.values()), None):
-            raise error
+        for project, error in call.errors.items():
+            if f"settling in {project}" not in self._conditions.logged:
+                raise error
+        return next(iter(call.errors.values()), None)
 
     def _follow_threads(self) -> None:
         """Claim until all threads have ended. No error may release the lock while a handler runs."""
