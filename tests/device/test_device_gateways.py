@@ -274,6 +274,36 @@ def test_new_commands_do_not_log_a_recovery_while_settling_fails(
     assert (device.status().conditions, caplog.messages[1:]) == ([], ["settling in apollo works again"])
 
 
+@pytest.mark.parametrize("path", [b"/claim", b"/settle"])
+def test_a_refused_request_is_reported_while_it_is_repeated(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: bytes
+):
+    """Regression: responses to other requests extended the repeats to 36 s, and the status showed nothing."""
+    monkeypatch.setattr(http, "NOTABLE_DELAY_S", 0.0)
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 3_600.0)
+    shown = list[list[str]]()
+
+    def refuse(request: bytes) -> bytes | None:
+        if path not in request or len(shown) == 2:
+            return None
+        shown.append([each.code for each in device.status().conditions])
+        device._workers.upkeep.http.get("/v1/keys")
+        return answer("403 X", b"<html>")
+
+    device.receive(print)
+    plane.deliver("sensor")
+    with gateway(plane, device, refuse):
+        device._workers.receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
+    assert shown == [[], ["commands_delayed"]]
+
+
+def test_repeats_of_a_request_that_has_failed_add_no_second_condition(device: Device):
+    """That condition would end between two rounds of repeats, and log a recovery each time."""
+    device._home.conditions.report("settling in apollo", "not_the_service", "a command cannot be settled")
+    device._workers.receiver.delay.on_repeated(foreign_response(403))
+    assert [each.subject for each in device.status().conditions] == ["settling in apollo"]
+
+
 def test_an_outage_is_not_reported_as_a_rate_limit(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: a second condition advised raising the gateway's limits until the outage ended."""
     monkeypatch.setattr(http, "NOTABLE_DELAY_S", 0.0)

@@ -143,9 +143,10 @@ class Delay:
         self._conditions, self._shown_until_s = conditions, -math.inf
 
     def on_repeated(self, refusal: Unreachable) -> None:
-        """Report a request that got through only after repeats."""
-        self._shown_until_s = uptime_s() + DELAY_SHOWN_S
-        self._report(f"requests must be repeated: {refusal.problem}")
+        """Report a request that needs repeats, unless the status already shows a failure with better advice."""
+        if not any(subject.startswith(("receiving", "settling")) for subject in self._conditions.logged.copy()):
+            self._shown_until_s = uptime_s() + DELAY_SHOWN_S
+            self._report(f"requests must be repeated: {refusal.problem}")
 
     def on_claim(self, *, has_short_polls: bool) -> None:
         """After a claim has worked, report short polls or clear the condition. A recent repeat stays in the status."""
