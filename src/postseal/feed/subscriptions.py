@@ -352,7 +352,8 @@ async def seek_subscription(operator: Operator, request: Seek) -> Subscription:
 
 
 # Operations take this lock before they touch a webhook. Otherwise a deletion would miss secrets that are being added.
-LOCK: LiteralString = "SELECT FROM subscriptions s {named} FOR UPDATE".replace("{named}", NAMED)
+# FOR UPDATE would deadlock with a pusher, whose second update of the webhook checks the foreign key to this row.
+LOCK: LiteralString = "SELECT FROM subscriptions s {named} FOR NO KEY UPDATE".replace("{named}", NAMED)
 DELETE_WEBHOOK: LiteralString = """
 WITH deleted AS (DELETE FROM webhooks s {named} RETURNING stream)
 DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = (TABLE deleted)

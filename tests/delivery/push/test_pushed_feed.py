@@ -24,7 +24,7 @@ from structlog.testing import capture_logs
 
 from fleet import as_owner, enrol
 from outgoing import audited
-from postseal.database.pool import Database
+from postseal.database.pool import Connection, Database
 from postseal.errors import AdminError, Refused, Unavailable
 from postseal.feed import pusher, subscriptions, webhooks
 from postseal.feed.events import FeedReader
@@ -35,7 +35,7 @@ from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.backlog import read_lag
 from postseal.service.worker import composed_worker, running_worker
 from turns import record_turns
-from until import LoopClock, until_async
+from until import LoopClock, until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -621,6 +621,25 @@ async def test_a_request_in_flight_does_not_undo_send_now(project: Project):
     await project.run(webhooks.send_webhook_now)
     await transact(lambda connection: pusher.settle(connection, lease, AttemptResult(Code.SEND_TIMEOUT), 3, 3))
     assert await project.service.delivery.exchange(pusher.find_due, tenant=None)
+
+
+@pytest.mark.parametrize("change", [webhooks.send_webhook_now, subscriptions.delete_subscription])
+async def test_an_operator_does_not_deadlock_with_the_settlement_of_a_failure(project: Project, change: Any):
+    """Regression: a row's second update checks its foreign key, and waited for the operator's lock."""
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    transact = partial(project.service.delivery.transact, tenant="acme")
+    [due] = await project.service.delivery.exchange(pusher.find_due, tenant=None)
+    lease = await transact(lambda connection: pusher.claim(connection, due, 60, uuid4()))
+    assert lease
+
+    async def settle_during_change(connection: Connection) -> asyncio.Task[None]:
+        await pusher.release(connection, due, uuid4())  # Locks the webhook, and keeps the lease.
+        changing = asyncio.create_task(project.run(change))
+        await until_async(lambda: waits_for_lock(project.access))
+        assert await pusher.settle(connection, lease, AttemptResult(Code.SEND_TIMEOUT), 3, 3)
+        return changing
+
+    await (await transact(settle_during_change))
 
 
 @pytest.mark.parametrize("has_webhook", [True, False])
