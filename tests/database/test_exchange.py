@@ -277,6 +277,13 @@ async def test_the_log_says_why_the_server_ended_a_session(shared_access: Access
     assert ["due to administrator command" in line["why"] for line in lines] == [True]
 
 
+async def test_a_deadlock_is_not_reported_as_an_unusable_database(shared_access: Access):
+    fail = Statement("DO $$BEGIN RAISE deadlock_detected; END$$")()
+    async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database:
+        with pytest.raises(DatabaseBusy):
+            await database.exchange(lambda connection: read_rows(connection, fail), tenant=None)
+
+
 async def test_a_read_is_repeated_after_a_lost_connection_but_not_after_a_timeout(shared_access: Access):
     """Regression: a feed read that timed out ran again, and was then reported as an unusable database."""
     lose = Statement("SELECT pg_terminate_backend(pg_backend_pid())")()
