@@ -159,12 +159,14 @@ async def test_a_fault_of_the_table_is_not_blamed_on_the_intent(
 
 
 async def test_refusal_names_the_invalid_member(relay: Relay, access: Access, destination: Destination):
-    wrong = [insert_intent(access, data=json.dumps(decision(decision="perhaps"))), insert_intent(access, data="[]")]
-    assert await relay.once() == 2
+    texts = json.dumps(decision(decision="perhaps")), "[]", '{"a": 1e999}'
+    wrong = [insert_intent(access, data=text) for text in texts]
+    assert await relay.once() == 3
     with as_owner(access) as owner:
         details = dict(owner.execute("SELECT delivery, detail FROM intents").fetchall())
     assert details[wrong[0]] == "$.data.decision is not one of the allowed values"
-    assert details[wrong[1]] == "data is not a valid JSON object"
+    assert "not a JSON object" in details[wrong[1]]
+    assert "out of range" in details[wrong[2]]
 
 
 @pytest.mark.usefixtures("destination")
