@@ -234,6 +234,17 @@ def test_status_in_a_container_shows_a_stuck_process_outside_without_an_id(home:
     assert "sending: another process of this device has been syncing" in output
 
 
+def test_status_in_a_container_shows_a_sync_without_progress_after_a_minute(home: Path, device: Device):
+    """The container cannot see whether a process outside is suspended."""
+    code = """monotonic, now = time.monotonic, time.time
+for ahead_s in (0, 100):
+    time.monotonic, time.time = lambda: monotonic() + ahead_s, lambda: now() + ahead_s
+    print([each.code for each in Device.inspect(home).conditions])"""
+    with device._home.lock("syncing"):
+        output = subprocess.check_output(["unshare", "-r", "--pid", "--kill-child", *program(home, code)], text=True)
+    assert output.split() == ["[]", "['stuck']"]
+
+
 def test_a_suspended_writer_is_named_and_delays_neither_status_nor_shutdown(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

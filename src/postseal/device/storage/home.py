@@ -31,6 +31,7 @@ LOCK_POLL_S: Final = 0.1
 LOCK_TIMEOUT_S: Final = 30.0
 GIVE_WAY_S: Final = 5 * LOCK_POLL_S  # Long enough for a waiting process to take a free lock.
 STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no activity, probably hangs.
+HIDDEN_STUCK_S: Final = 60.0  # The same for a sync in another PID namespace, whose suspension is not visible.
 PAUSE_NOTICE_S: Final = 10.0  # The status shows an enrolment or a recovery that pauses the uploads for longer.
 
 Activity = Literal["syncing", "receiving", "renewing", "reconfiguring"]
@@ -40,9 +41,9 @@ def _hash_boot() -> int:
     return zlib.crc32(system.read_boot_id().encode()) % BLOCK
 
 
-def _is_idle(file: Path) -> bool:
+def _is_idle(file: Path, limit_s: float | None = None) -> bool:
     with suppress(OSError):
-        return abs(read_stamp_age_s(file)) > STUCK_S
+        return abs(read_stamp_age_s(file)) > (limit_s or STUCK_S)
     return True
 
 
@@ -267,8 +268,13 @@ class Home:
             return Unreachable(problem, advice=f"Resume it with `kill -CONT {pid}`, or end it.", code="stuck")
         # On a full disk, the lock cannot record `held_since_s`, and only the wall clock remains.
         idle_s = min(time.monotonic() - lock.held_since_s, abs(self.idle_s(activity)))
-        if may_hang and lock.refused_since_s < math.inf and idle_s > STUCK_S:
+        if lock.refused_since_s == math.inf:  # A thread of this process has the lock.
+            return None
+        if may_hang and idle_s > STUCK_S:
             holder = f"process {pid}" if pid else "another process"
             problem = f"{holder} of this device has been {activity} for more than 5 minutes"
             return Unreachable(problem, advice="If it hangs, stop it.", code="stuck")
+        if activity == "syncing" and not pid and idle_s > HIDDEN_STUCK_S and _is_idle(self.progress, HIDDEN_STUCK_S):
+            problem = "a sync in another container, or on the host, has made no progress for over a minute"
+            return Unreachable(problem, advice="If it is paused, resume it. If it hangs, stop it.", code="stuck")
         return None
