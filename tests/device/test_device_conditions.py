@@ -464,6 +464,22 @@ def test_a_failed_command_leaves_the_status_only_when_its_retry_is_overdue(
     assert problems(device) == {}
 
 
+@pytest.mark.parametrize(("before_s", "after_s"), [(0, 86_400), (-86_400, 0)])
+def test_a_failed_command_stays_in_the_status_if_the_clock_steps_between_two_runs(
+    plane: Plane, home: Path, device: Device, before_s: int, after_s: int
+):
+    """Regression: a machine without a hardware clock restarted, and the log said that its commands work again."""
+    code = """real_ns = time.time_ns
+time.time_ns, time.time = lambda: real_ns() + {} * 10**9, lambda: time.time_ns() / 1e9
+Device(home).receive(lambda _: 1 / 0)"""
+    plane.deliver("sensor", attempt_limit=100)
+    plane.query("UPDATE queue SET attempt = 20 WHERE tenant = %s")
+    run_program(home, code.format(before_s))
+    plane.query("UPDATE queue SET due_at = 'infinity' WHERE tenant = %s")
+    run_program(home, code.format(after_s))
+    assert problems(device)["commands of apollo"] == "handler_failed"
+
+
 def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device):
     """Its claims are empty, like those of a device without deliveries."""
     plane.query("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE tenant = %s")

@@ -430,6 +430,7 @@ class Receiver:
             self._http.max_timeout_s = math.inf
         if not claim:
             return None
+        self._conditions.set_service_time(self._http.session.now_ms())
         self._report_disabled(claim, streams)
         if call.handler is not None:
             self._conditions.clear("receiver")

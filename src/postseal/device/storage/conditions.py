@@ -96,6 +96,7 @@ class Conditions:
         self.logged: dict[str, Condition] = {}  # This process's own conditions, which a full disk cannot shorten.
         self._logged_s: dict[str, dict[str, float]] = {}  # When each recent line was logged, by subject.
         self._booted_at_s: dict[str, float] = {}  # Wall-clock time minus uptime when each subject was last written.
+        self._service_boot_s = math.inf  # The service's time minus uptime, once a receiver knows it.
         self.is_closed = False  # Whether the Device was closed.
 
     def report(
@@ -127,6 +128,10 @@ class Conditions:
             error = DeviceError(problem, "Report it with the log.", code="fault")
         self.report(subject, error.code, f"{context or subject}: {error.problem}", error.advice, attempt=attempt)
 
+    def set_service_time(self, now_ms: int) -> None:
+        """Date the conditions about commands by this clock, because the local clock may step between two processes."""
+        self._service_boot_s = now_ms / 1_000 - system.uptime_s()
+
     def _write(self, condition: Condition) -> None:
         file, code = self._file(condition.subject), condition.code
         self._booted_at_s[condition.subject] = time.time() - system.uptime_s()
@@ -135,6 +140,8 @@ class Conditions:
             with os.fdopen(open_private(temporary, os.O_TRUNC), "wb") as opened:
                 opened.write(msgspec.json.encode(condition))
             temporary.replace(file)
+            if condition.delivery and self._service_boot_s < math.inf:
+                os.utime(file, (now_s := self._service_boot_s + system.uptime_s(), now_s))
         except OSError as error:
             with suppress(OSError):
                 temporary.unlink()
@@ -201,12 +208,13 @@ class Conditions:
     def read_age_s(self, subject: str) -> float:
         """Return the seconds since the subject's condition last changed, or 0 if unknown.
 
-        A step of the wall clock does not age a condition that this process has written.
+        A step of the wall clock ages neither a condition of this process, nor one that has the service's time.
         """
         with suppress(OSError):
             changed_s = self._file(subject).stat().st_mtime
-            unstepped_now_s = self._booted_at_s.get(subject, math.inf) + system.uptime_s()
-            return min(abs(time.time() - changed_s), abs(unstepped_now_s - changed_s))
+            boots_s = self._booted_at_s.get(subject, math.inf), self._service_boot_s
+            clocks_s = time.time(), *(boot_s + system.uptime_s() for boot_s in boots_s)
+            return min(abs(now_s - changed_s) for now_s in clocks_s)
         return 0.0
 
     def expire(self, subject: str, age_s: float) -> None:
