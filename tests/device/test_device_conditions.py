@@ -480,6 +480,17 @@ Device(home).receive(lambda _: 1 / 0)"""
     assert problems(device)["commands of apollo"] == "handler_failed"
 
 
+def test_a_constantly_wrong_clock_does_not_age_a_failed_command(plane: Plane, home: Path, device: Device):
+    """Regression: a process that had not claimed yet took the clock's offset for the age, and removed the failure."""
+    code = """from postseal.device.identity import StoredSession
+StoredSession.now_ms = lambda _: int(1_000 * (time.time() + 2 * 86_400))
+Device(home).receive(lambda _: 1 / 0)"""
+    plane.deliver("sensor", attempt_limit=1)
+    run_program(home, code)
+    Conditions(home).expire("commands of apollo", 86_400)
+    assert problems(device)["commands of apollo"] == "handler_failed"
+
+
 def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device):
     """Its claims are empty, like those of a device without deliveries."""
     plane.query("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE tenant = %s")

@@ -57,6 +57,7 @@ class Condition(msgspec.Struct, frozen=True):
     delivery: str = ""  # The failed command, if the subject names only its project.
     attempt: int = 0  # That command's failed attempt, if known.
     has_size_limit: bool = False  # Whether the process's file size limit may have caused a `disk_full`.
+    skew_s: float = 0  # The service's time minus the file's modification time, if the process knew it.
 
     def __str__(self) -> str:
         return f"{self.text}. {self.advice}" if self.advice else self.text
@@ -116,8 +117,9 @@ class Conditions:
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
         process = os.getpid(), read_pid_namespace()
         condition = Condition(subject, code, text, advice, since_ms, *process, delivery, attempt, has_size_limit)
+        is_new = previous is None or condition != msgspec.structs.replace(previous, skew_s=0)
         # The new device would not clear a condition about the previous device's commands or events.
-        if condition != previous and (code != HomeReplaced.code or subject in ("sending", "receiving")):
+        if is_new and (code != HomeReplaced.code or subject in ("sending", "receiving")):
             self._write(condition)
         self._log_once(condition)  # This comes last, because the application's log may block.
 
@@ -129,7 +131,7 @@ class Conditions:
         self.report(subject, error.code, f"{context or subject}: {error.problem}", error.advice, attempt=attempt)
 
     def set_service_time(self, now_ms: int) -> None:
-        """Date the conditions about commands by this clock, because the local clock may step between two processes."""
+        """Date conditions by this clock too, because the local clock may step between two processes."""
         self._service_boot_s = now_ms / 1_000 - system.uptime_s()
 
     def _write(self, condition: Condition) -> None:
@@ -138,10 +140,11 @@ class Conditions:
         temporary = file.with_name(f".{file.name}.{condition.pid_namespace}.{condition.pid}")
         try:
             with os.fdopen(open_private(temporary, os.O_TRUNC), "wb") as opened:
+                if self._service_boot_s < math.inf:
+                    skew_s = self._service_boot_s + system.uptime_s() - os.fstat(opened.fileno()).st_mtime
+                    condition = msgspec.structs.replace(condition, skew_s=skew_s)
                 opened.write(msgspec.json.encode(condition))
             temporary.replace(file)
-            if condition.delivery and self._service_boot_s < math.inf:
-                os.utime(file, (now_s := self._service_boot_s + system.uptime_s(), now_s))
         except OSError as error:
             with suppress(OSError):
                 temporary.unlink()
@@ -208,13 +211,14 @@ class Conditions:
     def read_age_s(self, subject: str) -> float:
         """Return the seconds since the subject's condition last changed, or 0 if unknown.
 
-        A step of the wall clock ages neither a condition of this process, nor one that has the service's time.
+        The wall clock may have stepped, so the result is the smallest age by that clock, the uptime and the service.
         """
         with suppress(OSError):
-            changed_s = self._file(subject).stat().st_mtime
-            boots_s = self._booted_at_s.get(subject, math.inf), self._service_boot_s
-            clocks_s = time.time(), *(boot_s + system.uptime_s() for boot_s in boots_s)
-            return min(abs(now_s - changed_s) for now_s in clocks_s)
+            changed_s, uptime_s = self._file(subject).stat().st_mtime, system.uptime_s()
+            ages_s = [time.time() - changed_s, self._booted_at_s.get(subject, math.inf) + uptime_s - changed_s]
+            if condition := self.get(subject):
+                ages_s.append(self._service_boot_s + uptime_s - condition.skew_s - changed_s)
+            return min(map(abs, ages_s))
         return 0.0
 
     def expire(self, subject: str, age_s: float) -> None:
