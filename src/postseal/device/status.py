@@ -233,7 +233,7 @@ def _status(
     if sending:
         conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]
     if receiving := next((each for each in conditions if each.subject == "receiving"), None):
-        # A failed settlement also fails the `receive` call. Show that error only once.
+        # An outage fails both claims and settlements. Show it only once.
         conditions = [c for c in conditions if not c.subject.startswith("settling") or c.code != receiving.code]
     if failure and home.is_read_only():
         text = (

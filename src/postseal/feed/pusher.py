@@ -469,7 +469,7 @@ SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2),
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # Throttling does not mark the webhook as failing if the pause ends within ten minutes of the last accepted batch.
-# A database fault marks the webhook as failing only if the previous attempt failed too, other than in SHRINK.
+# A database fault marks the webhook as failing only if the previous attempt failed too. A 413 does not count.
 # No delay is set if `send-now` reset `failures` during a retry.
 BACK_OFF: LiteralString = """
 UPDATE webhooks

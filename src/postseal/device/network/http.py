@@ -50,7 +50,7 @@ SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any oth
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
-NOTABLE_DELAY_S: Final = 2.0  # A request calls `on_delay` after this long of repeats, unless all requests fail.
+NOTABLE_DELAY_S: Final = 2.0  # After this long of repeats, call `on_delay` if the service has responded meanwhile.
 SMALL_REQUEST_BYTES: Final = 4_096  # The time that a larger request takes says little about the latency.
 LARGE_BODY_BYTES: Final = 32_768  # On a slow link, a larger request or response also delays the parallel requests.
 LIMIT_WAIT_S: Final = 12.0  # Outlasts a limit of 6 requests a minute. See `Session.grant_wait_for_limit`.
@@ -265,7 +265,7 @@ class HttpClient:
         self.wait_share = 1.0  # How much of a long poll's wait extends the timeout.
         self.flow = ""  # Separates the timeouts of POST requests with the same path.
         self.on_activity: Callable[[], object] = lambda: None  # Called for each part of a response, and each timeout.
-        self.on_delay: Callable[[Unreachable], object] = lambda _: None  # Gets a late refusal that is no outage.
+        self.on_delay: Callable[[Unreachable], object] = lambda _: None  # Called if a responding service still refuses.
         self.on_refusal: Callable[[Unreachable], object] = lambda _: None  # Gets each refusal while the delay lasts.
         self.may_skip_pause = False  # Whether the next request ignores `Refusals`.
         self.session, self.connection = session, Connection(group=session)

@@ -56,7 +56,7 @@ class Settlements:
 
     def __init__(self, claims: Claims, http: HttpClient, home: Home) -> None:
         self._claims, self._http, self._home = claims, http, home
-        self._owner = b""  # The device of the settlements. Renewals of its credential or key do not change this.
+        self._owner = b""  # Identifies the device that owns the settlements. It outlasts a new credential or key.
         self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The project that failed last comes last.
         self.connections: dict[str, HttpClient] = {}  # The requests of `send_on_own_connection`, by project.
         self.spare, self._spare_lock = HttpClient(http.session), threading.Lock()  # Saves a handshake per command.
