@@ -396,7 +396,7 @@ START_FAULTS = {
     "no descriptor": "subprocess.Popen = Mock(side_effect=OSError(errno.EMFILE, 'Too many open files'))",
     "no process": "subprocess.Popen = Mock(side_effect=OSError(errno.EAGAIN, 'Resource temporarily unavailable'))",
     "no memory": "subprocess.Popen = Mock(side_effect=OSError(errno.ENOMEM, 'Cannot allocate memory'))",
-    "no folder": "exec_handler.TemporaryDirectory = Mock(side_effect=OSError(errno.ENOSPC, 'No space left'))",
+    "no folder": "exec_handler.TemporaryDirectory = Mock(side_effect=OSError(errno.ENOSPC, 'No space', 'tmp8f3x'))",
     "no lock file": "exec_handler.system.child_options = Mock(side_effect=OSError(errno.EIO, 'I/O error'))",
     "no thread for stdin": "exec_handler.start_timer = no_thread",
     "no thread for the project": "receive.start_timer = no_thread",
@@ -420,6 +420,7 @@ claims.FIRST_CLAIM_SIZE, no_thread = 2, Mock(side_effect=Unreachable("a thread i
     [condition] = Device.inspect(home).conditions
     assert (process.returncode, runs(home), condition.code == "handler_failed") == (1, [], False)
     assert condition.text.partition(": ")[2] in errors
+    assert "tmp8f3x" not in condition.text  # With a random name, each try would get its own line in the log.
     assert receive_rest(plane, home) == 2
     assert Device.inspect(home).conditions == []
 
@@ -477,18 +478,37 @@ claims._read_claim = read_claim"""
     assert (receive_rest(plane, home), sorted(plane.states("sensor"))) == (1, ["dead", "delivered"])
 
 
-@pytest.mark.usefixtures("unordered")
-def test_a_signal_does_not_release_a_running_command_with_the_rest_of_its_download(plane: Plane, home: Path):
-    plane.deliver("sensor", attempt_limit=1)
-    setup = """
+UNFINISHED_DOWNLOAD = """
 from postseal.device.receiving import claims
 own_device.EXIT_WAIT_S, claims.STOP_WAIT_S, receive.SLOW_HANDLER_S = 600, 600, 600
 def handle_claim(receiver, claim, handle_claim=receive.Receiver._handle_claim):
     receiver._claims.downloads["apollo"] = claims.Download(receiver._claims._latest, claim.items[0], 0, is_split=True)
     handle_claim(receiver, claim)
 receive.Receiver._handle_claim = handle_claim"""
-    with receiving(home, setup=setup) as process:
+
+
+@pytest.mark.usefixtures("unordered")
+def test_a_signal_does_not_release_a_running_command_with_the_rest_of_its_download(plane: Plane, home: Path):
+    plane.deliver("sensor", attempt_limit=1)
+    with receiving(home, setup=UNFINISHED_DOWNLOAD) as process:
         until(lambda: runs(home))
+        process.terminate()
+        assert process.wait(WAIT_LIMIT_S) == 143
+    assert receive_rest(plane, home) == 0
+
+
+@pytest.mark.usefixtures("unordered")
+@pytest.mark.parametrize("step", ["Receiver._decide", "Settlements.send"])
+def test_a_signal_does_not_release_a_failed_command_with_the_rest_of_its_download(plane: Plane, home: Path, step: str):
+    """Regression: the release overtook the settlement, so the command ran more often than its limit allows."""
+    plane.deliver("sensor", attempt_limit=1)
+    setup = f"""{UNFINISHED_DOWNLOAD}
+def hang(*_):
+    open(os.path.dirname(home) + "/hanging", "w").close()
+    time.sleep(600)
+receive.{step} = hang"""
+    with receiving(home, script="exit 1", setup=setup) as process:
+        until((home.parent / "hanging").exists)
         process.terminate()
         assert process.wait(WAIT_LIMIT_S) == 143
     assert receive_rest(plane, home) == 0

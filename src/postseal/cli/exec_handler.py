@@ -91,8 +91,8 @@ def _preparing() -> Generator[None]:
         yield
     except DeviceError as error:
         raise HandlerNotStarted(error.problem, advice=error.advice, code=error.code) from None
-    except OSError as error:
-        raise HandlerNotStarted(f"the program cannot be started: {error}", advice=RESOURCE_ADVICE) from None
+    except OSError as error:  # Leave out the file's name. It may be random, and the log would then repeat the error.
+        raise HandlerNotStarted(f"the program cannot be started: {error.strerror}", advice=RESOURCE_ADVICE) from None
 
 
 def _remove_abandoned_folders(own: Path, prefix: str) -> None:

@@ -522,7 +522,7 @@ class _Receiver(Device):
         self.exit_now(number, frame)
 
     def exit_now(self, number: int, frame: object) -> NoReturn:
-        """Exit like `_exit_now`. Only the running commands lose an attempt."""
+        """Exit like `_exit_now`. The commands that have arrived but not started keep their attempts."""
         self._workers.receiver.release_unstarted()
         _exit_now(number, frame)
 

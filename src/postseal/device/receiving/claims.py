@@ -260,7 +260,7 @@ class Claims:
         """Try to release the commands that have not arrived, so that they keep their attempts.
 
         The release also supersedes an abandoned long poll, which a gateway may keep open.
-        It leaves out the downloads of `busy` projects, because it would include the commands that have arrived.
+        Releasing a download releases all leases of its project, so `busy` projects are skipped.
         """
         if self.lost or self.downloads:
             self.size = 1  # A short `connected()` block ends before rule 10 applies.

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty
 from typing import Final, cast
+from uuid import UUID
 
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.interrupts import holding
@@ -93,6 +94,7 @@ class _Call(Handling):
     may_claim: bool = True
     has_tried_release: bool = False  # A second try would only delay the stop.
     omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
+    undecided: dict[UUID, str] = field(default_factory=dict[UUID, str])  # The project of each lease without a verdict.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     # The lambda looks up the class late, because gevent may replace it after this import.
@@ -176,7 +178,7 @@ class Receiver:
                 )
                 self._claims.stop = stop
                 unsettled = self._run_call(wait_s, is_short_poll=is_short_poll)
-        if unsettled:  # It has its own condition. As `receiving`, the next command would clear it.
+        if unsettled:  # Raise outside `watch`, because a failed settlement has its own condition.
             raise unsettled
         if is_short_poll and not report.claimed:
             stop.wait(SHORT_POLL_PAUSE_S)
@@ -202,7 +204,7 @@ class Receiver:
         with suppress(KeyError):
             while True:
                 releases.append(call.unstarted.popitem()[1].make_settlement("release"))
-        # Outside a handler, the signal may be due to a settlement that hangs. That must end only one run.
+        # Outside a handler, a settlement may be hanging. Saving it would block the next run too.
         if call.thread_id is not None and (releases or call.threads or self.is_handling):
             self._settlements.save(*releases)
 
@@ -212,11 +214,15 @@ class Receiver:
         An abandoned call still holds the lock, and the process may exit before that call releases them.
         """
         if is_call_abandoned:
-            waiting = {lease.delivery.project for lease in self._call.unstarted.copy().values()}
-            self._claims.release_missing(busy=waiting | self._watcher.running)
+            self._claims.release_missing(self._find_unsettled_projects())
         elif (self._claims.lost or self._claims.downloads) and not self._call.has_tried_release:
             with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):
-                self._claims.release_missing()
+                self._claims.release_missing(self._find_unsettled_projects())
+
+    def _find_unsettled_projects(self) -> set[str]:
+        """Return the projects with a command that has arrived, but whose verdict the service may not have yet."""
+        # Another thread may be moving a lease from the first collection to the second, so read them in that order.
+        return {*self._call.undecided.copy().values(), *self._settlements.unconfirmed.copy()}
 
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.
@@ -245,7 +251,7 @@ class Receiver:
         self._settlements.spare.close()
 
     def _run_call(self, wait_s: int, *, is_short_poll: bool) -> Unreachable | None:
-        """Claim, handle and settle under the lock. Raise a paused project's error, or else return a settlement's."""
+        """Claim, handle and settle under the lock. Return the error of a failed settlement, and raise any other."""
         call = self._call
         stop, in_threads = self._claims.stop, call.has_threads  # `_wait_for_thread` can replace both.
         self._watcher.resume()
@@ -273,11 +279,11 @@ class Receiver:
                 self._follow_threads()
             finally:
                 call.thread_id = None
-                if not is_interrupted:  # A settlement that hangs must end only one run.
+                if not is_interrupted:  # A settlement that hangs would block the next run too.
                     self._settlements.save()
             if is_interrupted or (in_threads and stop.is_set()):
                 call.has_tried_release = True
-                self._claims.release_missing()
+                self._claims.release_missing(self._find_unsettled_projects())
         for project, error in call.errors.items():
             if f"settling in {project}" not in self._conditions.logged:
                 raise error
@@ -630,6 +636,7 @@ class Receiver:
         report.projects.update(delivery.project for delivery in claim.items)
         self._check_streams(leases)
         self._call.unstarted.update({lease.delivery.delivery: lease for lease in leases})
+        self._call.undecided.update({lease.delivery.delivery: lease.delivery.project for lease in leases})
         self._claims.unstarted = None  # From here on, each lease gets its own verdict.
 
         def handle_all(leases: list[Lease]) -> None:
@@ -642,7 +649,7 @@ class Receiver:
                     verdict = "release" if must_release else self._dispatcher.dispatch(self._call, lease)
                     settlements += self._decide([lease], verdict)
                 except BaseException as error:  # Commands that have not started must keep their attempts.
-                    # After Unreachable, the current handler has not run either: it lacked the key set or a resource.
+                    # Unreachable includes HandlerNotStarted, and means that the current handler has not run either.
                     self._decide(leases[index:] if isinstance(error, Unreachable) else leases[index + 1 :], "release")
                     raise
             released = sum(settlement["verdict"] == "release" for _, settlement in settlements)
@@ -683,6 +690,7 @@ class Receiver:
         self._settlements.add(settlements := [lease.make_settlement(verdict) for lease in leases])
         for lease in leases:
             self._call.take(lease)
+            self._call.undecided.pop(lease.delivery.delivery, None)
         return settlements
 
     def _wait_for_thread(self, project: str) -> None:
