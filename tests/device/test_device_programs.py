@@ -16,6 +16,7 @@ from plane import Plane, program
 
 from family import stat_of
 from postseal.cli import exec_handler
+from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.device import Device
 from postseal.device.system import child_options, kill_child
 from until import WAIT_LIMIT_S, until
@@ -423,6 +424,25 @@ claims.FIRST_CLAIM_SIZE, no_thread = 2, Mock(side_effect=Unreachable("a thread i
     assert "tmp8f3x" not in condition.text  # With a random name, each try would get its own line in the log.
     assert receive_rest(plane, home) == 2
     assert Device.inspect(home).conditions == []
+
+
+def test_a_project_whose_program_cannot_start_does_not_end_the_run_for_others(plane: Plane, home: Path):
+    setup = """
+import errno
+from postseal.cli import exec_handler
+locks = []
+def child_options(file, child_options=exec_handler.system.child_options):
+    locks.append(file)
+    if file == locks[0]:  # The project that the service serves first.
+        raise OSError(errno.EIO, "I/O error")
+    return child_options(file)
+exec_handler.system.child_options = child_options"""
+    for project in PROJECTS:
+        plane.operate(change_destination, DestinationChange(project, "sensor", unordered=True))
+        plane.deliver("sensor", 3, project=project, attempt_limit=1)
+    with receiving(home, script='echo ran >> "$1/runs"', setup=setup) as process:
+        assert process.wait(WAIT_LIMIT_S) == 1
+    assert (len(runs(home)), receive_rest(plane, home)) == (3, 3)
 
 
 def receive_rest(plane: Plane, home: Path) -> int:

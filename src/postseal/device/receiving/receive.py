@@ -42,7 +42,7 @@ from postseal.device.receiving.claims import (
     Download,
     is_blocked,
 )
-from postseal.device.receiving.commands import Handlers
+from postseal.device.receiving.commands import HandlerNotStarted, Handlers
 from postseal.device.receiving.dispatch import RETRY_OVERDUE_S, Dispatcher, Handling, Lease, ReceiveReport
 from postseal.device.receiving.results import Results, prune_received
 from postseal.device.receiving.settlements import Settlement, Settlements
@@ -89,7 +89,7 @@ class _Call(Handling):
     finishes_claim: bool = False  # `stop` ends the waits, but the commands that have arrived are still handled.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
-    postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
+    postponed: set[str] = field(default_factory=set[str])  # Projects that crashed, or cannot start a handler.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
     may_claim: bool = True
     has_tried_release: bool = False  # A second try would only delay the stop.
@@ -353,10 +353,11 @@ class Receiver:
             if not (claim and claim.items):
                 return
             may_have_more = self._watcher.crashed_projects or any(item.ordered for item in claim.items)
-            all_deferred = self._call.report.deferred + len(claim.items)
+            all_deferred, postponed = self._call.report.deferred + len(claim.items), len(self._call.postponed)
             self._handle_claim(claim)
             is_growing = self._claims.size == len(claim.items) + 1 and not self._watcher.crashed_projects
             may_have_more = is_growing or (may_have_more and self._call.report.deferred < all_deferred)
+            may_have_more = may_have_more or len(self._call.postponed) > postponed
             is_stuck = self._call.errors.keys() >= self._list_projects()
             if is_stuck or self._call.handler is None or self._call.has_threads or not may_have_more:
                 return
@@ -723,6 +724,8 @@ class Receiver:
             except DeviceError as error:  # The service offers the remaining commands again.
                 self._conditions.report_error(f"commands of {project}", error, f"commands of {project} wait")
                 pause(error)
+                if isinstance(error, HandlerNotStarted) and not self._call.has_threads:
+                    self._call.postponed.add(project)  # The call goes on with the other projects.
             except Exception as error:
                 if not self.on_slow:
                     raise
