@@ -241,6 +241,14 @@ def test_send_now_does_not_promise_to_sign_an_abandoned_intent(access: Access):
         run_operation(access, send_delivery_now, OneDelivery("apollo", str(intent)))
 
 
+def test_a_refused_intent_shows_when_it_is_tried_again(access: Access):
+    """Regression: after the operator had fixed the cause, the explanation still stated it as current."""
+    new_recipient(access)
+    intent = insert_intent(access, code="payload_invalid", due_at="2099-01-02 03:04:05Z")
+    with pytest.raises(AdminError, match=r"last try .* failed: payload_invalid\. .* again by 2099-01-02 03:04:05Z"):
+        run_operation(access, send_delivery_now, OneDelivery("apollo", str(intent)))
+
+
 @pytest.mark.parametrize("code", [Code.RATE_LIMITED, Code.STATUS_4XX])
 def test_a_busy_or_failing_receiver_explains_the_delay(access: Access, code: Code):
     orders = new_recipient(access)
