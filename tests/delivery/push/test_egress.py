@@ -411,6 +411,8 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
         ("http", response(502, "X-Squid-Error: ERR_ZERO_SIZE_OBJECT 0"), ""),
         ("http", response(401, "Retry-After: 9", "Proxy-Status: cdn; error=http_request_denied"), ""),
         ("http", response(401, "Server: tinyproxy/1.11.1"), "password in egress_proxy"),
+        ("http", response(502, "Server: tinyproxy/1.11.1"), "upstream proxy"),
+        ("https", response(502, "Server: tinyproxy/1.11.1"), "upstream proxy"),
         ("http", response(407), "password in egress_proxy"),
         ("http", response(403, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "egress_proxy_resolves"),
         ("http", response(429, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "rate limit"),
