@@ -208,3 +208,11 @@ def test_a_settlement_that_was_given_up_promises_no_retry(
     [condition] = opened(home).status().conditions
     assert "retries" not in condition.advice
     assert all(words in condition.advice for words in ("up to an hour", "`postseal delivery send-now`", "proxy"))
+
+
+def test_a_throttled_settlement_says_that_it_delays_later_commands(plane: Plane, device: Device):
+    plane.deliver("sensor")
+    with refusing(plane, device, "503 No"), pytest.raises(Unreachable, match="cannot be settled"):
+        device.receive(print)
+    [condition] = device.status().conditions
+    assert condition.advice.startswith("The project's later commands may have to wait. ")

@@ -130,6 +130,8 @@ class Settlements:
             advice = advise_on_request(error, f"POST {SETTLE_PATH}")
             if hopeless:
                 advice = f"{GIVEN_UP_ADVICE} {advice.replace(RETRIES, 'If this persists,')}"
+            else:
+                advice = f"The project's later commands may have to wait. {advice}"
             raise RequestLost(f"a command cannot be settled: {error.problem}", advice=advice, code=error.code) from None
         finally:
             del self.unconfirmed[project]
