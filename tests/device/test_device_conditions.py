@@ -491,6 +491,14 @@ Device(home).receive(lambda _: 1 / 0)"""
     assert problems(device)["commands of apollo"] == "handler_failed"
 
 
+def test_correcting_the_clock_does_not_age_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    receiver, true_time_s = Conditions(tmp_path), time.time() + 2 * 86_400
+    receiver.set_service_time(int(1_000 * true_time_s))
+    receiver.report("commands of apollo", "handler_failed", "the handler fails")
+    monkeypatch.setattr(time, "time", lambda: true_time_s)
+    assert Conditions(tmp_path).read_age_s("commands of apollo") < 3_600
+
+
 def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device):
     """Its claims are empty, like those of a device without deliveries."""
     plane.query("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE tenant = %s")

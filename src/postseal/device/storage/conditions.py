@@ -211,13 +211,14 @@ class Conditions:
     def read_age_s(self, subject: str) -> float:
         """Return the seconds since the subject's condition last changed, or 0 if unknown.
 
-        The wall clock may have stepped, so the result is the smallest age by that clock, the uptime and the service.
+        The wall clock may have stepped, so this returns the smallest age that any known clock gives.
         """
         with suppress(OSError):
             changed_s, uptime_s = self._file(subject).stat().st_mtime, system.uptime_s()
             ages_s = [time.time() - changed_s, self._booted_at_s.get(subject, math.inf) + uptime_s - changed_s]
             if condition := self.get(subject):
-                ages_s.append(self._service_boot_s + uptime_s - condition.skew_s - changed_s)
+                changed_s += condition.skew_s  # The wall clock may agree with the service's by now.
+                ages_s += [self._service_boot_s + uptime_s - changed_s, time.time() - changed_s]
             return min(map(abs, ages_s))
         return 0.0
 
