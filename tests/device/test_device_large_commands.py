@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import groupby
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -330,3 +331,40 @@ def test_short_blocks_make_progress_if_the_link_cuts_long_responses(
             with device.connected(handled.append):
                 pass
     assert handled
+
+
+@pytest.mark.usefixtures("small_claims", "unordered", "late_results")
+def test_a_stop_releases_a_download_despite_the_settlement_of_an_earlier_claim(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, new_threads: NewThreads
+):
+    monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.5)
+    monkeypatch.setattr(http, "THROTTLED_REPEATS", 0)
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 0.0)
+    was_refused, is_downloading, may_end = threading.Event(), threading.Event(), threading.Event()
+
+    def gateway(request: bytes) -> bytes:
+        if b"/settle" in request:
+            was_refused.set()
+            return answer("500 No", b"")
+        response = forward(plane.url, request)
+        if b'"envelope"' in response and was_refused.is_set():
+            is_downloading.set()
+            may_end.wait(2 * WAIT_LIMIT_S)
+        return response
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, gateway)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(print):
+            until(was_refused.is_set)
+            plane.deliver("sensor", attempt_limit=1)
+            until(is_downloading.is_set)
+        until(lambda: not new_threads())
+        may_end.set()
+    set_url(device, plane.url)
+    with Device(home) as next_run:  # The first Device would still resume its download.
+        for _ in range(3):
+            plane.make_due()
+            next_run.receive(print)
+    assert plane.states("sensor") == ["delivered", "delivered"]

@@ -256,11 +256,11 @@ class Claims:
             self._bytes_ceiling, self._max_bytes = failed_bytes // 2, MIN_CLAIM_BYTES
             self._ceiling_ends_s = uptime_s() + CEILING_S
 
-    def release_missing(self, busy: Container[str] = ()) -> None:
+    def release_missing(self, unsettled: Container[tuple[str, str]] = ()) -> None:
         """Try to release the commands that have not arrived, so that they keep their attempts.
 
         The release also supersedes an abandoned long poll, which a gateway may keep open.
-        Releasing a download releases all leases of its project, so `busy` projects are skipped.
+        Releasing a download releases all leases with its project and token, so pairs in `unsettled` are skipped.
         """
         if self.lost or self.downloads:
             self.size = 1  # A short `connected()` block ends before rule 10 applies.
@@ -274,7 +274,7 @@ class Claims:
             self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
         for project, download in self.downloads.copy().items():
             # After a failure, go on: only the response may be late.
-            if project not in busy and release(download.claim, only=[project]):
+            if (project, download.claim.request["token"]) not in unsettled and release(download.claim, only=[project]):
                 self.downloads.pop(project, None)
 
     def _post_briefly(self, request: dict[str, object], max_s: float) -> bool:

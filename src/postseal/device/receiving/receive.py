@@ -89,12 +89,12 @@ class _Call(Handling):
     finishes_claim: bool = False  # `stop` ends the waits, but the commands that have arrived are still handled.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
-    postponed: set[str] = field(default_factory=set[str])  # Projects that crashed, or cannot start a handler.
+    postponed: set[str] = field(default_factory=set[str])  # Claims skip these: they crashed, or cannot start.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
     may_claim: bool = True
     has_tried_release: bool = False  # A second try would only delay the stop.
     omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
-    undecided: dict[UUID, str] = field(default_factory=dict[UUID, str])  # The project of each lease without a verdict.
+    undecided: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])  # The leases without a verdict.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     # The lambda looks up the class late, because gevent may replace it after this import.
@@ -204,7 +204,7 @@ class Receiver:
         with suppress(KeyError):
             while True:
                 releases.append(call.unstarted.popitem()[1].make_settlement("release"))
-        # Outside a handler, a settlement may be hanging. Saving it would block the next run too.
+        # Outside a handler, do not save: a settlement may be hanging, and would block the next run too.
         if call.thread_id is not None and (releases or call.threads or self.is_handling):
             self._settlements.save(*releases)
 
@@ -214,15 +214,17 @@ class Receiver:
         An abandoned call still holds the lock, and the process may exit before that call releases them.
         """
         if is_call_abandoned:
-            self._claims.release_missing(self._find_unsettled_projects())
+            self._claims.release_missing(self._find_unsettled())
         elif (self._claims.lost or self._claims.downloads) and not self._call.has_tried_release:
             with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):
-                self._claims.release_missing(self._find_unsettled_projects())
+                self._claims.release_missing(self._find_unsettled())
 
-    def _find_unsettled_projects(self) -> set[str]:
-        """Return the projects with a command that has arrived, but whose verdict the service may not have yet."""
+    def _find_unsettled(self) -> set[tuple[str, str]]:
+        """Return the project and token of each command that has arrived, until the service confirms its verdict."""
         # Another thread may be moving a lease from the first collection to the second, so read them in that order.
-        return {*self._call.undecided.copy().values(), *self._settlements.unconfirmed.copy()}
+        undecided = {(lease.delivery.project, lease.delivery.token) for lease in self._call.undecided.copy().values()}
+        unconfirmed = self._settlements.unconfirmed.copy().items()
+        return undecided | {(project, str(item["token"])) for project, own in unconfirmed for _, item in own}
 
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.
@@ -279,11 +281,11 @@ class Receiver:
                 self._follow_threads()
             finally:
                 call.thread_id = None
-                if not is_interrupted:  # A settlement that hangs would block the next run too.
+                if not is_interrupted:  # Do not save a settlement that may be hanging: it would block the next run too.
                     self._settlements.save()
             if is_interrupted or (in_threads and stop.is_set()):
                 call.has_tried_release = True
-                self._claims.release_missing(self._find_unsettled_projects())
+                self._claims.release_missing(self._find_unsettled())
         for project, error in call.errors.items():
             if f"settling in {project}" not in self._conditions.logged:
                 raise error
@@ -637,7 +639,7 @@ class Receiver:
         report.projects.update(delivery.project for delivery in claim.items)
         self._check_streams(leases)
         self._call.unstarted.update({lease.delivery.delivery: lease for lease in leases})
-        self._call.undecided.update({lease.delivery.delivery: lease.delivery.project for lease in leases})
+        self._call.undecided.update({lease.delivery.delivery: lease for lease in leases})
         self._claims.unstarted = None  # From here on, each lease gets its own verdict.
 
         def handle_all(leases: list[Lease]) -> None:
