@@ -245,7 +245,7 @@ def test_a_refused_intent_shows_when_it_is_tried_again(access: Access):
     """Regression: after the operator had fixed the cause, the explanation still stated it as current."""
     new_recipient(access)
     intent = insert_intent(access, code="payload_invalid", due_at="2099-01-02 03:04:05Z")
-    with pytest.raises(AdminError, match=r"last try .* failed: payload_invalid\. .* again by 2099-01-02 03:04:05Z"):
+    with pytest.raises(AdminError, match=r"last try .* failed: payload_invalid\. .* due at 2099-01-02 03:04:05Z"):
         run_operation(access, send_delivery_now, OneDelivery("apollo", str(intent)))
 
 

@@ -81,7 +81,7 @@ TWO_PRIMARIES_ADVICE = (
 UNUSABLE_ADVICE = (
     "A failover to this server would fail, unless another of its addresses works. "
     "Check that it runs as a standby, and that its pg_hba.conf admits postseal. "
-    "Never start an earlier primary as it is: rebuild it as a standby, or remove it from database_url."
+    "Do not restart an earlier primary. Rebuild it as a standby, or remove it from database_url."
 )
 SERVER_FULL = "too many (clients|connections)|remaining connection slots|no more connections"
 CONNECT_ADVICE: Final = {

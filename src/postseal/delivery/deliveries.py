@@ -440,7 +440,7 @@ def _explain_intent(intent: UnsignedIntent) -> Why:
     if intent.due_at_ms is None and intent.code in MAX_TRIES:  # A blocked intent has no due time either.
         return Why(Wait.SIGNING_ABANDONED, f"The intent will never be signed: {cause}. Cancel it.")
     if due := from_milliseconds(intent.due_at_ms):
-        retry = f"A worker tries again by {due:%Y-%m-%d %H:%M:%SZ}."
+        retry = f"The next try is due at {due:%Y-%m-%d %H:%M:%SZ}."
         return Why(Wait.SIGNING_FAILED, f"The last try to sign the intent failed: {cause}. {retry}")
     return Why(Wait.SIGNING_FAILED, f"The intent cannot be signed yet: {cause}.")
 

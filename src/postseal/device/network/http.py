@@ -265,7 +265,7 @@ class HttpClient:
         self.wait_share = 1.0  # How much of a long poll's wait extends the timeout.
         self.flow = ""  # Separates the timeouts of POST requests with the same path.
         self.on_activity: Callable[[], object] = lambda: None  # Called for each part of a response, and each timeout.
-        self.on_delay: Callable[[Unreachable], object] = lambda _: None  # Called if a responding service still refuses.
+        self.on_delay: Callable[[Unreachable], object] = lambda _: None  # Gets a lasting refusal, except in an outage.
         self.on_refusal: Callable[[Unreachable], object] = lambda _: None  # Gets each refusal while the delay lasts.
         self.may_skip_pause = False  # Whether the next request ignores `Refusals`.
         self.session, self.connection = session, Connection(group=session)
