@@ -91,8 +91,13 @@ def _preparing() -> Generator[None]:
         yield
     except DeviceError as error:
         raise HandlerNotStarted(error.problem, advice=error.advice, code=error.code) from None
-    except OSError as error:  # Leave out the file's name. It may be random, and the log would then repeat the error.
-        raise HandlerNotStarted(f"the program cannot be started: {error.strerror}", advice=RESOURCE_ADVICE) from None
+    except OSError as error:
+        raise _not_started(error) from None
+
+
+def _not_started(error: OSError) -> HandlerNotStarted:
+    """Describe the fault without the file's name. A random name would make the log repeat the error at each try."""
+    return HandlerNotStarted(f"the program cannot be started: {error.strerror}", advice=RESOURCE_ADVICE)
 
 
 def _remove_abandoned_folders(own: Path, prefix: str) -> None:
@@ -128,8 +133,8 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
         try:
             child = subprocess.Popen(program, env=env, **options)
         except OSError as error:
-            if error.errno in NO_RESOURCE:  # `Popen` raises these before the program's exec, or for its failure.
-                raise HandlerNotStarted(f"the program cannot be started: {error}", advice=RESOURCE_ADVICE) from None
+            if error.errno in NO_RESOURCE:  # With these errors, the program has not started.
+                raise _not_started(error) from None
             if error.errno not in (errno.ENOENT, errno.ENOEXEC):  # ENOENT can mean the script's interpreter.
                 raise
             advice = "A script needs LF line endings, and a first line such as `#!/bin/sh` with an installed program."

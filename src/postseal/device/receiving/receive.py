@@ -89,12 +89,12 @@ class _Call(Handling):
     finishes_claim: bool = False  # `stop` ends the waits, but the commands that have arrived are still handled.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
-    postponed: set[str] = field(default_factory=set[str])  # Claims skip these: they crashed, or cannot start.
+    postponed: set[str] = field(default_factory=set[str])  # Skipped projects: a handler crashed or cannot start.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
     may_claim: bool = True
     has_tried_release: bool = False  # A second try would only delay the stop.
     omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
-    undecided: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])  # The leases without a verdict.
+    undecided: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])  # Like `unstarted`, plus running leases.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     # The lambda looks up the class late, because gevent may replace it after this import.
@@ -638,8 +638,9 @@ class Receiver:
         leases, report, has_started = self._secure_leases(claim), self._call.report, False
         report.projects.update(delivery.project for delivery in claim.items)
         self._check_streams(leases)
-        self._call.unstarted.update({lease.delivery.delivery: lease for lease in leases})
-        self._call.undecided.update({lease.delivery.delivery: lease for lease in leases})
+        by_id = {lease.delivery.delivery: lease for lease in leases}
+        self._call.unstarted.update(by_id)
+        self._call.undecided.update(by_id)
         self._claims.unstarted = None  # From here on, each lease gets its own verdict.
 
         def handle_all(leases: list[Lease]) -> None:
@@ -689,7 +690,7 @@ class Receiver:
             self._settle({delivery.project for delivery in claim.items})
 
     def _decide(self, leases: list[Lease], verdict: str) -> list[Settlement]:
-        """Keep the settlements at once, so that an exit during a later handler saves them."""
+        """Record the verdict for these leases now, so that an exit during a later handler can save it."""
         self._settlements.add(settlements := [lease.make_settlement(verdict) for lease in leases])
         for lease in leases:
             self._call.take(lease)

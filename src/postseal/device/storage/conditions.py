@@ -131,7 +131,7 @@ class Conditions:
         self.report(subject, error.code, f"{context or subject}: {error.problem}", error.advice, attempt=attempt)
 
     def set_service_time(self, now_ms: int) -> None:
-        """Date conditions by this clock too, because the local clock may step between two processes."""
+        """Record the service's time, which gives a condition's age even if the local clock has stepped."""
         self._service_boot_s = now_ms / 1_000 - system.uptime_s()
 
     def _write(self, condition: Condition) -> None:
