@@ -31,6 +31,7 @@ TABLES = (
     "deliveries",
     "intents",
     "enqueue_logins",
+    "former_logins",
     "destination_secrets",
     "destination_health",
     "destinations",

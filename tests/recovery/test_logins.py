@@ -237,6 +237,28 @@ async def test_a_move_and_a_deletion_wait_for_the_intent_of_a_role_that_now_serv
 
 
 @pytest.mark.anyio
+async def test_the_open_intent_of_a_login_stops_no_other_tenants_move_or_deletion(
+    access: Access, application: Application, target: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
+    target.migrate()
+    await number_cell(target, 1)
+    for tenant in ("umbra", "zenith"):
+        new_tenant(access, tenant)
+    with new_application(access) as stranger, new_application(access) as unknown, unknown.connect() as idle:
+        idle.execute("SELECT 1")  # No tenant allows this login.
+        stranger.allow(tenant="umbra")
+        with stranger.connect() as connection:
+            connection.execute(*new_intent(tenant="umbra").psycopg())
+            await disallow(access, application.login)
+            await Cells(access, target, Settings()).move()
+            async with open_cell(access, "zenith") as cell:
+                await delete_tenant(cell, "os:ada", "contract ended", grace_hours=0)
+            async with open_cell(access, "umbra") as cell:
+                assert f"session {connection.info.backend_pid} " in str(await fences.drain(cell))
+
+
+@pytest.mark.anyio
 async def test_the_wait_for_a_transaction_continues_after_its_role_is_dropped(
     access: Access, application: Application, monkeypatch: pytest.MonkeyPatch
 ):

@@ -15,6 +15,7 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from postseal.database.access import Access
+from postseal.database.pool import Part
 from postseal.delivery.sweep import explain_suspension
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
@@ -179,26 +180,26 @@ async def delete_tenant(
     return sorted(login for login, tenant in logins if tenant == cell.tenant)
 
 
-# An open transaction counts in three cases:
-# * It has written to `intents`. Its role does not show for which tenant, because the role may since have been
-#   disallowed, renamed or dropped.
-# * It belongs to a login of this tenant. A session can keep the enqueue role after its login has lost it.
-# * It belongs to the service, or to an application that does not serve only other tenants. An old snapshot does not
-#   show the fence, so the transaction counts even if it has not written yet.
+# An open transaction counts in three cases. In the first two, it need not have written yet, because an old snapshot
+# does not show the fence.
+# * It belongs to the service.
+# * It belongs to a login of this tenant.
+# * It belongs to a former login of this tenant, and has written to `intents`. `may_enqueue` refuses later intents.
+# A session keeps the number of its role, even if the role is renamed or dropped, or loses its membership.
 OPEN_TRANSACTIONS: LiteralString = """
 SELECT l.virtualxid, format('session %%s of %%s', pid, pg_get_userbyid(a.usesysid))
 FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = current_database()
   AND NOT pg_has_role(a.usesysid, current_user, 'MEMBER')
   AND (
-      pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
+      EXISTS (
+          SELECT FROM pg_roles r
+          WHERE r.rolname = ANY (%(service_roles)s::text[]) AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
+      )
       OR a.usesysid IN (SELECT role::oid FROM enqueue_logins WHERE tenant = %(tenant)s)
       OR (
-          EXISTS (
-              SELECT FROM pg_roles r
-              WHERE starts_with(r.rolname, %(prefix)s || '_') AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
-          )
-          AND a.usename NOT IN (SELECT login FROM enqueue_logins GROUP BY login HAVING bool_and(tenant <> %(tenant)s))
+          a.usesysid IN (SELECT role FROM former_logins WHERE tenant = %(tenant)s)
+          AND pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
       )
   )
 """
@@ -216,12 +217,12 @@ WHERE p.database = current_database()
 
 async def drain(source: Cell) -> str | None:
     """Wait for the open transactions, as CREATE INDEX CONCURRENTLY does. Describes one that outlasts DRAIN_S."""
-    give_up_s = time.monotonic() + DRAIN_S
+    give_up_s, roles = time.monotonic() + DRAIN_S, [f"{source.prefix}_{part}" for part in Part]
     for query in (OPEN_TRANSACTIONS, PREPARED_TRANSACTIONS):
-        older = {transaction for transaction, _ in await source.query(query, prefix=source.prefix)}
+        older = {transaction for transaction, _ in await source.query(query, service_roles=roles)}
         while blockers := [
             description
-            for transaction, description in await source.query(query, prefix=source.prefix)
+            for transaction, description in await source.query(query, service_roles=roles)
             if transaction in older
         ]:
             if time.monotonic() > give_up_s:

@@ -27,11 +27,7 @@ async def test_a_move_waits_for_old_snapshots_and_refuses_new_intents(
         for tenant, login in (("acme", application), ("umbra", neighbour)):
             new_tenant(access, tenant)
             login.allow(tenant=tenant)
-        other.execute(*new_intent(tenant="umbra").psycopg())
-        with pytest.raises(AdminError, match=neighbour.login):  # The lock does not show the intent's tenant.
-            await run()
-        other.commit()
-        other.execute("SELECT 1")  # This transaction stays open, and does not delay the move.
+        other.execute(*new_intent(tenant="umbra").psycopg())  # It stays open, and does not delay the move.
         with application.connect() as old:
             old.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
             with pytest.raises(AdminError, match=application.login):

@@ -671,6 +671,15 @@ CREATE TABLE enqueue_logins (
 );
 GRANT SELECT, INSERT, DELETE ON enqueue_logins TO {prefix}_admin;
 
+-- The roles of deleted or replaced rows of `enqueue_logins`. An open transaction of such a role may still have an intent
+-- of the tenant. In another cluster the number can belong to an unrelated role, for which a pause then also waits.
+CREATE TABLE former_logins (
+    tenant text COLLATE "C" NOT NULL REFERENCES tenants,
+    role   oid NOT NULL,
+    PRIMARY KEY (tenant, role)
+);
+GRANT INSERT ON former_logins TO {prefix}_admin;
+
 -- An application inserts an intent in its own transaction, and the outbox relay turns it into a delivery with the same
 -- id. The relay reads in batches, so every value from the application is bounded (tenant and project by the policy).
 CREATE TABLE intents (
