@@ -169,6 +169,7 @@ def test_only_operators_sign_in(site: ConsoleSite, sample: Tenant):
         reply = Visitor(site.url).post("/sign-in", secret=secret)
         assert (reply.status, reply.headers["Set-Cookie"]) == (status, None)
         assert secret not in reply.text
+        assert "operator" in reply.find(r"(?s)role=alert.*?</div>")[0]
 
 
 def test_a_change_needs_a_post_with_our_origin_and_token(site: ConsoleSite, bare: Tenant):

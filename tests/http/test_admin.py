@@ -415,6 +415,7 @@ def test_an_unknown_query_parameter_is_refused(
     [
         ("/admin/credentials", {"role": "s3cret"}, "role: has an unknown value. Use consumer, "),
         ("/admin/credentials", {"s3cret": 1}, "the body: has an unknown member. Use role, "),
+        ("/admin/credentials", {"account": "s3cret"}, "role: is required"),
         ("/admin/devices?status=s3cret", None, "silent"),
     ],
 )

@@ -36,6 +36,7 @@ COOKIE_ATTRIBUTES: Final = "Path=/; Secure; HttpOnly; SameSite=Strict"
 OWN_COOKIE: Final = re.compile(rf"; *{COOKIE}=([^; ]*)")
 FORM: Final = "application/x-www-form-urlencoded"
 MAX_SIGN_IN_BYTES: Final = 16 * 1024
+SIGN_IN_ADVICE: Final = "enter an operator's credential, or get a link with `postseal console login`"
 MAX_FIELDS: Final = 64
 MAX_QUERY_BYTES: Final = 2048
 """Applies to all pages except forms. It is low because each row of a list can repeat the query in a link."""
@@ -225,7 +226,7 @@ class Console:
             if secret.startswith(LINK_PREFIX):
                 cookie = await self._sessions.start_with_link(request.peer, secret)
             else:
-                request.caller = await self._service.authenticator.identify(request.peer, secret)
+                request.caller = await self._service.authenticator.identify(request.peer, secret, SIGN_IN_ADVICE)
                 request.set_tenant(request.caller.tenant)
                 cookie = await self._sessions.start_with_credential(
                     request.caller, secret, write="read_only" not in form, read_payloads="payloads" in form

@@ -37,6 +37,7 @@ from postseal.logs import Throttle
 from postseal.tasks import containing_cancellation, start_shared
 from postseal.wire.identity import parse_credential, parse_signature
 
+BEARER_ADVICE = "send a valid one as `Authorization: Bearer`"
 CACHE_SIZE = 20_000
 CACHE_TTL_S = 5.0
 """How long a verification's result is reused, counted from its start. Operators' credentials are never cached."""
@@ -322,10 +323,10 @@ class Authenticator:
                 else:
                     self._refused.put(digest, value=True)
 
-    async def identify(self, peer: str, credential: str | None) -> VerifiedIdentity:
+    async def identify(self, peer: str, credential: str | None, advice: str = BEARER_ADVICE) -> VerifiedIdentity:
         """Return the caller's identity. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
         digest = _digest(credential)
-        identity = self._verified.get(digest) or await self._identify_anew(peer, credential, digest)
+        identity = self._verified.get(digest) or await self._identify_anew(peer, credential, digest, advice)
         limit_set = self._choose_limit_set(f"{identity.tenant}/{identity.device}", peer) if identity.device else 0
         return replace(identity, limit_set=limit_set) if limit_set else identity
 
@@ -341,7 +342,7 @@ class Authenticator:
                 return number
         return shared
 
-    async def _identify_anew(self, peer: str, credential: str | None, digest: bytes) -> VerifiedIdentity:
+    async def _identify_anew(self, peer: str, credential: str | None, digest: bytes, advice: str) -> VerifiedIdentity:
         was_refused = bool(self._refused.peek(digest))
         is_exempt = bool(self._once_valid.peek(digest))
         is_charged_first = not is_exempt and (was_refused or not self._is_verifier_cheap)
@@ -357,8 +358,7 @@ class Authenticator:
             self._refused.put(digest, value=True)
             if not (is_exempt or is_charged_first):
                 await self.charge(peer)
-            why = "the credential is missing, unknown, expired or revoked: send a valid one as `Authorization: Bearer`"
-            raise Refused(Reason.UNAUTHENTICATED, why)
+            raise Refused(Reason.UNAUTHENTICATED, f"the credential is missing, unknown, expired or revoked: {advice}")
         self.refund(charged)
         self._once_valid.put(digest, identity.tenant)
         # Operators are not cached: for CACHE_TTL_S, a revoked operator could still create credentials and keys.

@@ -103,6 +103,8 @@ def broken_rule(error: Exception, schema: Any, outer: str = "the body") -> str:
         names = _list_allowed(_type_info(schema), re.findall(r"\w+", location))
         rule = "has an unknown " + ("value" if rule.startswith("Invalid") else "member")
         rule += f". Use {', '.join(names)}" if names else ""
+    elif missing := re.match(r"Object missing required field `(\w+)`", rule):
+        location, rule = f"{location}.{missing[1]}".lstrip("."), "is required"
     return f"{location or outer}: {plain_rule(rule)}"
 
 
