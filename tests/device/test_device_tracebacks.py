@@ -73,7 +73,7 @@ def test_no_entry_point_leaves_a_secret_in_a_traceback(
             call()
 
     calls: dict[str, Callable[[], object]] = {
-        "NATS": lambda: Device(home, nats=f"wrong://user:{SECRET}@host"),
+        "NATS": lambda: Device(tmp_path / "none", nats=f"nats://user:{SECRET}@host"),
         "send": lambda: interrupt(lambda: send(device, 2)),
         "sync": lambda: device.sync(retry_for_s=0),
         "receive": lambda: device.receive(print),

@@ -42,7 +42,7 @@ from postseal.device import Device, Unreachable
 from postseal.device.network import http
 from postseal.device.network import nats as device_nats
 from postseal.device.network.connection import Connection, LoginRefused
-from postseal.errors import AdminError, DeviceError, StartupError
+from postseal.errors import AdminError, StartupError
 from postseal.http import nats as inbound
 from postseal.http.app import App
 from postseal.registry.operation import Operator
@@ -485,6 +485,20 @@ async def test_the_status_shows_a_failure_until_nats_works_or_is_not_configured(
         assert Device.inspect(home).conditions == []
 
 
+async def test_a_batch_above_the_brokers_limit_ends_an_earlier_failure(
+    home: Path, opened: Opened, device: Device, broker: Broker, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the status still said that the broker refuses the login."""
+    send(refused := opened(home, nats=broker.device_url.replace("secret", "wrong")), 1)
+    refused.sync()
+    [condition] = Device.inspect(home).conditions
+    assert re.search(r"again after \d{4}-.*Z", condition.advice)
+    monkeypatch.setattr(Client, "max_payload", 100)
+    send(device, 2)
+    assert device.sync().acknowledged == 1
+    assert (await broker.drained(), Device.inspect(home).conditions) == (0, [])
+
+
 async def test_a_sync_prints_a_failure_of_nats_and_succeeds(home: Path, device: Device):
     send(device, 1)
     command = [Path(sys.executable).with_name("postseal"), "device", "sync", "--home", home]
@@ -848,17 +862,29 @@ async def test_a_list_of_servers_needs_only_one_that_works(broker: Broker, monke
             assert client.is_connected
 
 
-def test_invalid_urls_are_refused(service: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_invalid_urls_are_refused(service: Plane, monkeypatch: pytest.MonkeyPatch):
     plane = service.with_tenant()
     for url in ("nats:", "nats:a.b", "nats:>", "nats:a\n", "nats://host/orders"):
         with pytest.raises(AdminError, match="nats:NAME"):
             plane.operate(create_destination, NewDestination("apollo", "orders", "push", url))
-    plane.enrol(tmp_path / "home", "sensor")
-    with pytest.raises(DeviceError, match="nats://HOST"):
-        Device(tmp_path / "home", nats="host")
     monkeypatch.setitem(sys.modules, "nats", None)
     with pytest.raises(StartupError, match=r"pip install '\.\[nats\]'"):
         configured_sender(Settings(nats_url="nats://host"), 1)
+
+
+@pytest.mark.parametrize(("url", "advice"), [("nats://a:c4/nary@host", "nats://HOST"), ("nats://host", "pip install")])
+def test_a_device_that_cannot_use_nats_sends_over_http(
+    service: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, advice: str
+):
+    """Regression: the device could not even store an event."""
+    service.with_tenant().enrol(home := tmp_path / "home", "sensor")
+    if advice == "pip install":
+        monkeypatch.setitem(sys.modules, "nats", None)
+    with Device(home, nats=url) as device:
+        send(device, 1)
+        assert device.sync().acknowledged == 1
+    [condition] = Device.inspect(home).conditions
+    assert (condition.code, advice in condition.text, "nary" in repr(condition)) == ("nats_failed", True, False)
 
 
 async def test_a_copy_of_the_service_cannot_acknowledge_an_event(

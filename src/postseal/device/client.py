@@ -71,7 +71,7 @@ class Device:
     ) -> None:
         """Open `home`, POSTSEAL_DEVICE_HOME or the user's default home. Raises NotEnrolled and HomeUnusable.
 
-        With a URL in `nats` or POSTSEAL_DEVICE_NATS, events go through that broker. An unusable URL raises DeviceError.
+        With a URL in `nats` or POSTSEAL_DEVICE_NATS, events go through that broker. If that fails, they use HTTP.
         """
         require_type(Real, "a number", max_pending=max_pending)
         require_type(str | None, "a URL", nats=nats)
@@ -89,11 +89,7 @@ class Device:
         self._background: background.Background | None = None  # Of the latest `connected()` block.
         self._handled_kinds = dict[background.Background, set[str] | None]()  # None means all kinds.
         self._nats = nats or os.environ.get("POSTSEAL_DEVICE_NATS")
-        try:
-            self._workers = self._create_workers()
-        except DeviceError:
-            store.close()
-            raise
+        self._workers = self._create_workers()
         self._owner = self._home.find_exported_owner() or store.owner
 
     def __enter__(self) -> Self:

@@ -56,9 +56,9 @@ class Workers:
         session.on_latency = Latency(home.conditions).on_response
         connect, self._uses_nats = partial(HttpClient, session), bool(nats)
         if nats:
-            from postseal.device.network.nats import Fallback, NatsClient  # noqa: PLC0415 - asyncio slows the start
+            from postseal.device.network.nats import choose_transport  # noqa: PLC0415 - asyncio slows the start
 
-            connect = partial(NatsClient, session, nats, Fallback(home.conditions), lambda: store.is_stopping)
+            connect = choose_transport(session, nats, home.conditions, lambda: store.is_stopping)
         # Sending, receiving and upkeep have their own connections, so that none of them delays another.
         self.syncer = Syncer(home, store, keys, outbox, connect)
         self.down, http = HttpClient(session), HttpClient(session)

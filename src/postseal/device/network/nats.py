@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPMessage
 from importlib import import_module
 from typing import Final
@@ -54,7 +55,11 @@ class Fallback:
         if not self.is_active:  # Concurrent batches fail together.
             self.period_s = min(max(2 * self.period_s, FALLBACK_S), LONGEST_FALLBACK_S)
             self.until_s = time.monotonic() + self.period_s
-        advice = "The device tries NATS again with later events. To use only HTTP, unset POSTSEAL_DEVICE_NATS."
+        retry = time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(time.time() + self.until_s - time.monotonic()))
+        advice = (
+            f"The device tries NATS again after {retry} or a restart, when it has events to send."
+            " To use only HTTP, unset POSTSEAL_DEVICE_NATS."
+        )
         self.conditions.report(TRANSPORT, "nats_failed", f"NATS failed, so events use HTTP: {cause}", advice)
 
     def on_success(self) -> None:
@@ -63,14 +68,23 @@ class Fallback:
         self.conditions.clear(TRANSPORT)
 
 
+def choose_transport(
+    session: Session, nats_url: str, conditions: Conditions, is_stopping: Callable[[], bool]
+) -> Callable[[], HttpClient]:
+    """Return a factory of connections for batches. With a bad URL or without the library, they use only HTTP."""
+    try:
+        broker.check_url(nats_url)
+    except ValueError as error:
+        advice = "Correct that, or unset POSTSEAL_DEVICE_NATS. Then restart the program."
+        conditions.report(TRANSPORT, "nats_failed", f"NATS cannot be used, so events use HTTP: {error}", advice)
+        return partial(HttpClient, session)
+    return partial(NatsClient, session, nats_url, Fallback(conditions), is_stopping)
+
+
 class NatsClient(HttpClient):
-    """An HttpClient that diverts batches to a broker. Raises DeviceError for a bad URL or a missing library."""
+    """An HttpClient that diverts batches to a broker."""
 
     def __init__(self, session: Session, nats_url: str, fallback: Fallback, is_stopping: Callable[[], bool]) -> None:
-        try:
-            broker.check_url(nats_url)
-        except ValueError as error:
-            raise DeviceError(f"NATS cannot be used: {error}", "Check POSTSEAL_DEVICE_NATS.") from None
         import_module("nats.aio.client")  # Not later in a background thread: see `Device.connected`.
         super().__init__(session)
         self._nats_url, self._fallback, self._is_stopping = nats_url, fallback, is_stopping
@@ -93,6 +107,7 @@ class NatsClient(HttpClient):
                 if response := self._send_batch(Exchange.start(self._service_key), headers["Authorization"], body):
                     self._fallback.on_success()
                     return response
+                self._fallback.conditions.clear(TRANSPORT, "the NATS broker accepts the connection again")
             except LoginRefused:  # The fallback would be a second failed login.
                 raise
             except Exception as error:  # noqa: BLE001 - HTTP does not depend on the broker
