@@ -304,6 +304,17 @@ def test_repeats_of_a_request_that_has_failed_add_no_second_condition(device: De
     assert [each.subject for each in device.status().conditions] == ["settling in apollo"]
 
 
+@pytest.mark.parametrize(
+    "refusal", [foreign_response(403), Unreachable("a proxy demands a login", advice="Log in.", code="proxy_failed")]
+)
+def test_a_refusal_keeps_its_own_advice_and_gives_way_to_the_failure(device: Device, refusal: Unreachable):
+    """Regression: the first line of the status advised raising rate limits, and said that commands were only late."""
+    device._workers.receiver.delay.on_repeated(refusal)
+    assert [each.advice for each in device.status().conditions] == [refusal.advice]
+    device._home.conditions.report_error("receiving", refusal)
+    assert [each.subject for each in device.status().conditions] == ["receiving"]
+
+
 def test_an_outage_is_not_reported_as_a_rate_limit(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: a second condition advised raising the gateway's limits until the outage ended."""
     monkeypatch.setattr(http, "NOTABLE_DELAY_S", 0.0)

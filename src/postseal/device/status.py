@@ -235,6 +235,7 @@ def _status(
     if receiving := next((each for each in conditions if each.subject == "receiving"), None):
         # An outage fails both claims and settlements. Show it only once.
         conditions = [c for c in conditions if not c.subject.startswith("settling") or c.code != receiving.code]
+        conditions = [each for each in conditions if each.code != "commands_delayed"]  # Commands have stopped.
     if failure and home.is_read_only():
         text = (
             f"{failure.problem}. If the device runs on another, writable mount of its home, check the status there."

@@ -35,6 +35,7 @@ from uuid import uuid4
 import msgspec
 
 from postseal.device.identity import Renewer
+from postseal.device.network.connection import TunnelUnavailable
 from postseal.device.network.failover import MAX_ADDRESSES
 from postseal.device.network.http import CLAIM_PATH, EXTRA_TIMEOUTS_S, FIRST_EXTENDED_STEP, Backoff, HttpClient
 from postseal.device.network.responses import (
@@ -146,19 +147,21 @@ class Delay:
         """Report a request that needs repeats, unless the status already shows a failure with better advice."""
         if not any(subject.startswith(("receiving", "settling")) for subject in self._conditions.logged.copy()):
             self._shown_until_s = uptime_s() + DELAY_SHOWN_S
-            self._report(f"requests must be repeated: {refusal.problem}")
+            is_denied = isinstance(refusal, HiddenRefusal) or refusal.code == "proxy_failed"
+            advice = refusal.advice if is_denied and not isinstance(refusal, TunnelUnavailable) else DELAY_ADVICE
+            self._report(f"requests must be repeated: {refusal.problem}", advice)
 
     def on_claim(self, *, has_short_polls: bool) -> None:
         """After a claim has worked, report short polls or clear the condition. A recent repeat stays in the status."""
         if uptime_s() < self._shown_until_s:
             return
         if has_short_polls:
-            self._report("long polls are off after a rate limit or a brief outage")
+            self._report("long polls are off after a rate limit or a brief outage", DELAY_ADVICE)
         else:  # Commands may still be late for another reason, such as failing settlements.
             self._conditions.clear("prompt delivery", "claims for commands succeed promptly again")
 
-    def _report(self, cause: str) -> None:
-        self._conditions.report("prompt delivery", "commands_delayed", f"commands are late: {cause}", DELAY_ADVICE)
+    def _report(self, cause: str, advice: str) -> None:
+        self._conditions.report("prompt delivery", "commands_delayed", f"commands are late: {cause}", advice)
 
 
 class Claims:
