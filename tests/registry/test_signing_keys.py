@@ -140,7 +140,7 @@ async def test_refused_change_keeps_the_version(operator: Operator, access: Acce
     for change, keyid, message in [
         (keys.retire_key, second, "signs for the tenant: rotate it first"),
         (keys.retire_key, first, "the key is verify-only already"),
-        (keys.revoke_key, "A" * 43, "has no such key"),
+        (keys.revoke_key, "A" * 43, "has no such key.*--signing"),
         (keys.remove_key, first, "its last use keeps it until"),
         (keys.remove_key, second, "it is active"),
     ]:

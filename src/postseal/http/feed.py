@@ -92,7 +92,7 @@ class ClaimedPartition(Request):
 
 
 class FeedAck(Request):
-    """The position up to which the reader has handled every item."""
+    """The position up to which the reader has handled every item. After a restore, only `check` prevents a skip."""
 
     position: Position
     check: Check = ""

@@ -438,7 +438,8 @@ async def _require_key(operator: Operator, keyid: str) -> StoredKey:
                 raise AdminError(Reason.NOT_FOUND, f"a signing key needs direct access to the database: {advice}")
             return found[0]
     operator.require_any(())  # Over HTTP, a missing key gives the same error as another project's.
-    raise AdminError(Reason.NOT_FOUND, f"tenant {operator.tenant!r} has no such key: see `postseal key list`")
+    advice = "see `postseal key list`, with `--signing` for signing keys"
+    raise AdminError(Reason.NOT_FOUND, f"tenant {operator.tenant!r} has no such key: {advice}")
 
 
 async def _lock_key(operator: Operator, keyid: str) -> StoredKey:
