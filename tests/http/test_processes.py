@@ -111,6 +111,51 @@ async def test_child_that_hangs_while_starting_is_replaced(tmp_path: Path, monke
 
 
 @pytest.mark.anyio
+async def test_a_child_is_replaced_while_another_is_still_starting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a child that froze during the first start kept the supervisor from watching the others."""
+    program = "import sys; print(end='\\n' * (sys.argv[1] == '0'), flush=True); sys.stdin.read()"
+    monkeypatch.setattr(supervisor, "CHILD_PROGRAM", program)
+    monkeypatch.setattr(supervisor, "MAX_MISSED_AT_START", 10**9)
+    monkeypatch.setattr(supervisor, "MAX_MISSED_HEARTBEATS", 0)
+    monkeypatch.setattr(supervisor, "RESTART_DELAY_S", 0)
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(Settings(), listener, 2)
+        parent._metrics_folder = str(tmp_path)
+        running = asyncio.create_task(parent._run(ready := Mock()))
+        try:
+            await until_async(lambda: 0 in parent._children)
+            first = parent._children[0]
+            await until_async(lambda: parent._children[0] is not first)
+        finally:
+            parent._stop()
+            await running
+    ready.assert_not_called()
+
+
+@pytest.mark.anyio
+async def test_a_child_may_wait_for_the_database_until_it_freezes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the long wait for crash recovery also applied to a frozen child."""
+    changes = "s.HEARTBEAT_S = 0.001; s.open_access = lambda *_, **__: s.time.sleep(600)"
+    monkeypatch.setattr(supervisor, "CHILD_PROGRAM", f"import postseal.cli.supervisor as s; {changes}; s.run_child()")
+    monkeypatch.setattr(Session, "import_timelines", heartbeats := Mock())
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(Settings(), listener, 1)
+        parent._metrics_folder = str(tmp_path)
+        starting = asyncio.create_task(parent._start(0))
+        try:
+            await until_async(lambda: heartbeats.call_count > 2)
+            assert not starting.done()
+            parent._children[0].send_signal(signal.SIGSTOP)
+            monkeypatch.setattr(supervisor, "HEARTBEAT_S", 0.001)
+            assert not await asyncio.wait_for(starting, WAIT_LIMIT_S)
+            assert await parent._children[0].wait() == -signal.SIGKILL
+        finally:
+            parent._kill_children()
+            parent._stop()
+            await parent._children[0].wait()
+
+
+@pytest.mark.anyio
 async def test_a_stopping_supervisor_frees_both_ports():
     """After a quick restart, the new service ran without its console."""
     with bind("127.0.0.1", 0) as listener, bind("127.0.0.1", 0) as console:

@@ -1,9 +1,9 @@
 """The processes of `postseal serve`: the parts that each process runs, and the supervisor of several processes.
 
 Child processes accept connections from one shared socket. A child reads its settings from standard input and shuts
-down when that pipe closes, so it also stops if the supervisor is killed. Once it is ready, a child writes heartbeats to
-standard output, and the supervisor replaces a child whose heartbeats stop or never begin. Heartbeats carry the
-database's latest timeline, which the supervisor passes to each new child, so that it refuses an old primary too.
+down when that pipe closes, so it also stops if the supervisor is killed. A child writes heartbeats to standard
+output, and the supervisor replaces a child whose heartbeats stop or never begin. The heartbeats of a ready child carry
+the database's latest timeline. The supervisor passes it to each new child, so that it refuses an old primary too.
 """
 
 import asyncio
@@ -18,10 +18,10 @@ import tempfile
 import threading
 import time
 from asyncio.subprocess import PIPE, Process
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 import msgspec
 import structlog
@@ -59,7 +59,8 @@ SHUTDOWN_S = 30.0  # Longer than the server's GRACE_S plus one database timeout.
 RESTART_DELAY_S = 1.0
 HEARTBEAT_S = 1.0
 MAX_MISSED_HEARTBEATS = 60
-MAX_MISSED_AT_START = 1_000  # A child may wait 16 minutes for the crash recovery of the embedded database.
+MAX_MISSED_AT_START = 120  # Imports are slow on a busy machine.
+OPENING = b"opening\n"  # The heartbeat while a child opens the database, whose crash recovery can take 16 minutes.
 KILL_DELAY_S = 2.0  # Time for a child to log its own shutdown timeout and exit, before the supervisor kills it.
 METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
@@ -195,21 +196,29 @@ class Supervisor:
             sys.exit(FORCED_EXIT_CODE)
 
     async def _run(self, ready: Callable[[], None]) -> None:
+        watchers: list[asyncio.Task[None]] = []
+
+        async def start_and_watch(number: int) -> bool:
+            if is_ready := await self._start(number):
+                watchers.append(asyncio.create_task(self._restart_on_exit(number)))
+            return is_ready
+
         with handling_signals(self._on_signal):
             try:
-                if all(await self._gather(map(self._start, range(self._count)))):
+                if all(await self._gather(map(start_and_watch, range(self._count)))):
                     ready()
                 elif not self._stopping.is_set():
                     advice = self._advise_on_space() or "See the errors above."
                     raise StartupError(f"A server process failed to start. {advice}")
-                await self._gather(map(self._restart_on_exit, self._children))
+                await self._gather(watchers)
             finally:
                 self._stop()
+                await asyncio.gather(*watchers, return_exceptions=True)  # A watcher may be starting a child.
                 await asyncio.gather(*(child.wait() for child in self._children.values()))
 
-    async def _gather(self, calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    async def _gather(self, calls: Iterable[Awaitable[T]]) -> list[T]:
         """After an error, stop, and let the other calls end before raising. Cancelling a start can hang asyncio."""
-        tasks = [asyncio.create_task(call) for call in calls]
+        tasks = [asyncio.ensure_future(call) for call in calls]
         try:
             return await asyncio.gather(*tasks)
         except Exception:
@@ -236,12 +245,14 @@ class Supervisor:
         stdin.write(msgspec.json.encode(self._settings) + b"\n" + Session.export_timelines())
         if self._stopping.is_set():
             stdin.close()
-        return await _wait_for_heartbeat(child, MAX_MISSED_AT_START)
+        while (heartbeat := await _read_heartbeat(child, MAX_MISSED_AT_START)) == OPENING:
+            pass
+        return bool(heartbeat)
 
     async def _restart_on_exit(self, number: int) -> None:
         while True:
             child = self._children[number]
-            while await _wait_for_heartbeat(child, MAX_MISSED_HEARTBEATS):
+            while await _read_heartbeat(child, MAX_MISSED_HEARTBEATS):
                 pass
             status = await child.wait()
             if self._stopping.is_set():
@@ -295,8 +306,8 @@ def _watch_children_without_threads() -> None:
             asyncio.set_child_watcher(asyncio.PidfdChildWatcher())  # pyright: ignore[reportDeprecated] - only in 3.12
 
 
-async def _wait_for_heartbeat(child: Process, max_missed: int) -> bool:
-    """Return whether the child sends another heartbeat. Kill the child if it misses `max_missed` in a row.
+async def _read_heartbeat(child: Process, max_missed: int) -> bytes:
+    """Return the child's next heartbeat, or b"" once it has ended. Kill the child if it misses `max_missed` in a row.
 
     This counts timeouts instead of seconds, so a pause of the whole machine kills no child.
     """
@@ -305,11 +316,11 @@ async def _wait_for_heartbeat(child: Process, max_missed: int) -> bool:
         with suppress(TimeoutError):
             line = await asyncio.wait_for(heartbeats.readline(), HEARTBEAT_S)
             Session.import_timelines(line)
-            return bool(line)
+            return line
     _log.error("server process hangs, killing it", pid=child.pid)
     with suppress(ProcessLookupError):
         child.kill()
-    return False
+    return b""
 
 
 def _has_room(folder: str, size_bytes: int) -> bool:
@@ -331,17 +342,28 @@ def _remove_stale_metrics(parent: Path) -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _exit_with_supervisor(timeout_s: float) -> None:
-    """End this child even if it is stopped or hangs when the supervisor is killed. The child would keep the port."""
+def _send_heartbeat(line: bytes) -> None:
+    with suppress(BrokenPipeError, BlockingIOError):  # The supervisor may be gone or frozen.
+        os.write(sys.stdout.fileno(), line)
 
-    def exit_after_timeout() -> None:
-        select.select([sys.stdin], [], [])  # The supervisor sends nothing more, so this waits until the pipe closes.
+
+def _attend_to_supervisor(timeout_s: float, opened: threading.Event) -> None:
+    """In a thread, send heartbeats until the database is `opened`, and end this child if it outlives the supervisor.
+
+    A child that is stopped or hangs when the supervisor is killed would otherwise keep the port.
+    """
+
+    def attend() -> None:
+        # The supervisor sends nothing more, so standard input becomes readable only when the pipe closes.
+        while not select.select([sys.stdin], [], [], None if opened.is_set() else HEARTBEAT_S)[0]:
+            if not opened.is_set():
+                _send_heartbeat(OPENING)
         time.sleep(timeout_s + 2 * KILL_DELAY_S)  # A living supervisor acts first, because it logs the timeout.
         os._exit(FORCED_EXIT_CODE)
 
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGCONT))
-    threading.Thread(target=exit_after_timeout, name="shutdown-deadline", daemon=True).start()
+    threading.Thread(target=attend, name="shutdown-deadline", daemon=True).start()
 
 
 def run_child() -> None:
@@ -357,19 +379,19 @@ def run_child() -> None:
     logs.configure(settings.log_level)
 
     def send_heartbeats() -> None:
-        with suppress(BrokenPipeError, BlockingIOError):  # The supervisor may be gone or frozen.
-            os.write(sys.stdout.fileno(), Session.export_timelines())
+        _send_heartbeat(Session.export_timelines())
         asyncio.get_running_loop().call_later(HEARTBEAT_S, send_heartbeats)
 
     os.set_blocking(sys.stdout.fileno(), False)
     with one_line_errors():
-        _exit_with_supervisor(shutdown_timeout_s(settings))
+        _attend_to_supervisor(shutdown_timeout_s(settings), opened := threading.Event())
         opening = open_access(settings, log=_log, migrates=False, creates=False)
         with defer_signals(), socket.socket(fileno=descriptor) as listener, opening as access:
             # The package may have been upgraded since the supervisor's check. An external database is not checked
             # again, because a child that restarts during an outage must respond with 503, not exit.
             if settings.database_url is None:
                 access.check()
+            opened.set()
             listener.set_inheritable(False)
             console = socket.socket(fileno=others[0]) if others else None
             uvloop.run(run(settings, access, listener, send_heartbeats, console=console, is_child=True))
