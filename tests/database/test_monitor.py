@@ -19,7 +19,7 @@ from faults import WAIT_SECONDS, Load, Log, kill_postmaster, loaded_service, sho
 from holders import next_line, own_folder, query, start
 from structlog.testing import capture_logs
 
-from disks import build_sync_shim, in_own_namespace
+from disks import build_sync_shim, in_own_namespace, mounted
 from fleet import as_owner
 from made_home import put_made_home
 from postseal.database import embedded, postmaster
@@ -33,6 +33,8 @@ from until import until
 pytestmark = pytest.mark.system
 
 FAILED = "embedded_database_failed"
+SILENT = "embedded_database_is_silent"
+STUCK = "embedded_database_is_stuck"
 LOW = "embedded_database_disk_low"
 HAS_ROOM = "embedded_database_disk_has_room"
 
@@ -171,6 +173,33 @@ def test_a_start_names_a_disk_that_is_too_full_for_the_log(folder: Path):
         fill(mount, leave_mib=0)
         with pytest.raises(StartupError, match="Free some space"):
             start(mount / "home")
+
+
+def test_a_disk_without_inodes_has_no_room(folder: Path):
+    """Regression: every write failed, but the gauge showed that the service accepts events."""
+    if in_own_namespace(f"{__file__}::test_a_disk_without_inodes_has_no_room"):
+        return
+    with mounted(folder / "disk", 200, inodes=2) as mount, capture_logs() as logs:
+        disk = Disk(Home(mount), min_free_bytes=MIB, log=structlog.get_logger())
+        for change in ((mount / "filler").touch, (mount / "filler").unlink):
+            change()
+            disk.check()
+    assert [(line["event"], "inodes" in str(line["why"])) for line in logs] == [(LOW, True), (HAS_ROOM, False)]
+
+
+def test_a_frozen_server_is_reported_while_a_start_waits(home: Path, monkeypatch: pytest.MonkeyPatch):
+    with start(home), capture_logs() as logs:
+        kill_postmaster(home, signal.SIGSTOP)
+        monkeypatch.setattr(embedded, "REPORT_WAIT_SECONDS", 0)
+        monkeypatch.setattr(embedded, "UNRESPONSIVE_SECONDS", 0)
+        embedded._ensure_running(Home(home), structlog.get_logger())
+    assert [(line["event"], line["log_level"]) for line in logs[:2]] == [(SILENT, "error"), (STUCK, "warning")]
+
+
+def test_a_stop_that_needs_force_is_reported(home: Path):
+    with capture_logs() as logs, embedded.start_or_join(home, log=structlog.get_logger()):
+        kill_postmaster(home, signal.SIGSTOP)
+    assert logs[-1]["event"] == STUCK
 
 
 @pytest.mark.anyio

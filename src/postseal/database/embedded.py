@@ -9,14 +9,17 @@ Three flock(2) locks in the data directory coordinate this. The kernel releases 
 Only starting and stopping take an exclusive lock, so a process that is suspended at another time blocks no other.
 """
 
+import errno
 import fcntl
 import os
 import shutil
 import signal
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Self
 
@@ -100,10 +103,15 @@ class EmbeddedServer:
             if not try_lock(self._hold):
                 return False
             _record_holder(self._hold)
-            is_stopped = stop_postmaster(home)
+            is_stopped = stop_postmaster(home, on_stuck=partial(_report_stuck, home, self._log))
         if not is_stopped:
             self._log.error("embedded_database_does_not_stop", home=str(home.root), log_file=str(home.log_file))
         return is_stopped
+
+
+def _report_stuck(home: Home, log: FilteringBoundLogger) -> None:
+    advice = "postseal ends PostgreSQL by force. The next start runs crash recovery, which loses no commit."
+    log.warning("embedded_database_is_stuck", home=str(home.root), log_file=str(home.log_file), advice=advice)
 
 
 def _is_same_file(descriptor: int, path: Path) -> bool:
@@ -209,15 +217,17 @@ def _wait_for_holder(home: Home, lock: int, is_done: Callable[[], bool], log: Fi
 
 
 def _ensure_running(home: Home, log: FilteringBoundLogger) -> bool:
-    began = time.monotonic()
+    began, is_reported = time.monotonic(), False
     while ping(home) != pq.Ping.OK:
         if not server_lives(home):
             _start_server(home, log)
             return True
+        if not is_reported and time.monotonic() - began >= REPORT_WAIT_SECONDS:
+            is_reported, advice = True, f"postseal restarts PostgreSQL if it stays silent for {UNRESPONSIVE_SECONDS} s."
+            log.error("embedded_database_is_silent", log_file=str(home.log_file), advice=advice)
         if time.monotonic() - began > UNRESPONSIVE_SECONDS:
             # A frozen server, or one whose recovery panicked, neither answers nor exits.
-            log.warning("embedded_database_is_stuck", home=str(home.root))
-            if not stop_postmaster(home):
+            if not stop_postmaster(home, on_stuck=partial(_report_stuck, home, log)):
                 raise StartupError(f"PostgreSQL neither answers nor stops. See {home.log_file}.")
         else:
             exit_if_signalled()
@@ -290,12 +300,24 @@ class Disk:
             self.free_bytes = min(shutil.disk_usage(folder).free for folder in folders)
             if self.free_bytes < needed:
                 why = f"less than {needed // MIB} MiB are free on the disk of the database"
+            elif needed and any(map(_lacks_inodes, folders)):
+                why = "the disk of the database has no free inodes: see `df -i`"
         except OSError as error:
             self.free_bytes, why = 0, f"the disk of the database cannot be measured: {error.strerror}"
         if self.has_room != (why is None):
             self.has_room = why is None
             event = "embedded_database_disk_has_room" if self.has_room else "embedded_database_disk_low"
             self._log.warning(event, why=why, free_mb=self.free_bytes // MIB, min_free_mb=self.min_free_bytes // MIB)
+
+
+def _lacks_inodes(folder: Path) -> bool:
+    """Try to create a file if no inode seems free. Some file systems always report 0."""
+    try:
+        if not os.statvfs(folder).f_favail:
+            tempfile.TemporaryFile(dir=folder).close()
+    except OSError as error:
+        return error.errno == errno.ENOSPC
+    return False
 
 
 @contextmanager

@@ -16,7 +16,7 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,7 +42,10 @@ PING_SECONDS = 2.0
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
 FORK_ADVICE = "Free some memory, or raise the limit on processes: `ulimit -u` or TasksMax"
-SPACE_ADVICE = "The disk of the data directory is full. Free some space, but delete no file of the database."
+SPACE_ADVICE = (
+    "The disk of the data directory is full. Free some space (`df -h`) or inodes (`df -i`), "
+    "but delete no file of the database."
+)
 
 BUFFERS_VARIABLE = "POSTSEAL_PG_BUFFERS_MB"
 FOLDER_VARIABLE = "POSTSEAL_PG_BIN"
@@ -323,14 +326,19 @@ def _server_command(home: Home, binaries: Binaries, account: Account) -> list[st
     return [*command, *(f"--{name}={value}" for name, value in settings.items())]
 
 
-def stop_postmaster(home: Home, pid: int | None = None) -> bool:
-    """Stop the server and return whether all its processes have exited. `pid` defaults to the recorded postmaster."""
+def stop_postmaster(home: Home, pid: int | None = None, *, on_stuck: Callable[[], None] = lambda: None) -> bool:
+    """Stop the server and return whether all its processes have exited. `pid` defaults to the recorded postmaster.
+
+    `on_stuck` is called before the server is ended without a clean shutdown.
+    """
     is_answering = ping(home) == pq.Ping.OK
     if is_answering and not (pid or living_pid(home)):  # The server's process id is unknown.
         return False
     # A server that is stuck in recovery ignores a fast shutdown.
     steps = STOP_STEPS_SECONDS if is_answering else STUCK_STEPS_SECONDS
     for step, seconds in steps:
+        if step == signal.SIGQUIT and server_lives(home):
+            on_stuck()
         signalled = set[int]()
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
@@ -342,7 +350,7 @@ def stop_postmaster(home: Home, pid: int | None = None) -> bool:
                     os.kill(process, step)
                 signalled.add(process)
             time.sleep(POLL_SECONDS)
-    return False
+    return not server_lives(home)  # On a busy machine, the last signal may have been sent just before the deadline.
 
 
 def ping(home: Home) -> pq.Ping:
