@@ -305,3 +305,12 @@ def test_a_pooler_in_statement_mode_is_refused_at_startup(shared_access: Access,
     monkeypatch.setattr(psycopg.Cursor, "execute", refuse_begin)
     with pytest.raises(StartupError, match="pool_mode to transaction"):
         shared_access.check()
+
+
+def test_a_refused_socket_is_not_blamed_on_the_url(tmp_path: Path):
+    """The embedded database has no `database_url`."""
+    with socket.socket(socket.AF_UNIX) as closed:
+        closed.bind(str(tmp_path / ".s.PGSQL.1"))
+        with pytest.raises(psycopg.OperationalError, match="refused") as raised:
+            psycopg.connect(conninfo := f"host={tmp_path} port=1")
+    assert explain_connect_error(conninfo, raised.value).endswith("is running, and see its log")

@@ -1,6 +1,7 @@
 """A primary with a real standby: the warning about asynchronous replication, and connections across a promotion."""
 
 import asyncio
+import errno
 import shutil
 import socket
 import subprocess
@@ -470,10 +471,13 @@ def test_only_a_promotion_ends_a_timeline(access: Access, newest: str, ended: in
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("number", "advice"), [(errno.ENOENT, "writable"), (errno.ENOSPC, "space"), (errno.EMFILE, "limit")]
+)
 async def test_a_service_warns_if_it_cannot_save_the_position(
-    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    access: Access, monkeypatch: pytest.MonkeyPatch, number: int, advice: str
 ):
-    monkeypatch.setattr(positions, "_file", tmp_path / "missing" / FILE_NAME)
+    monkeypatch.setattr(type(positions), "save", Mock(side_effect=OSError(number, "the cause")))
     monkeypatch.setattr(failover, "SAVE_EVERY_S", 0.01)
     monkeypatch.setattr(failover, "_save_throttle", Throttle())
     with capture_logs() as logged:
@@ -482,6 +486,7 @@ async def test_a_service_warns_if_it_cannot_save_the_position(
             failover.watched_database(database, WriteGate(None), lease_s=60),
         ):
             await until_async(lambda: "wal_positions_not_saved" in [entry["event"] for entry in logged])
+    assert advice in next(entry["advice"] for entry in logged if entry["event"] == "wal_positions_not_saved")
 
 
 def test_a_save_that_another_process_interrupts_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

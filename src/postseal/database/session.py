@@ -86,7 +86,10 @@ UNUSABLE_ADVICE = (
 SERVER_FULL = "too many (clients|connections)|remaining connection slots|no more connections"
 CONNECT_ADVICE: Final = {
     SERVER_FULL: "Close other sessions, or raise the connection limit",
-    "Connection refused": "Check that PostgreSQL is running, and check the host and port in `database_url`",
+    "on socket .*Connection refused": "Check that PostgreSQL is running, and see its log",
+    "^(?!.*on socket ).*Connection refused": (
+        "Check that PostgreSQL is running, and check the host and port in `database_url`"
+    ),
     # psycopg also gives this text if a distant server refuses the connection, or does not respond.
     "closed the connection unexpectedly": "Check that PostgreSQL is running and reachable, and see its log",
     "failed to resolve host": "Check the host in `database_url`, and this machine's DNS",
@@ -313,7 +316,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         """Race the hosts, starting with the one that last worked. Raises NotConnected."""
 
         def on_slow() -> None:
-            cls.last_failures.setdefault(conninfo, "connecting is slow: check DNS, the network and the server")
+            cls.last_failures.setdefault(conninfo, "connecting is slow: check the server, and any DNS or network")
 
         hosts, loop, last = _hosts(conninfo), asyncio.get_running_loop(), cls._last_endpoint
         listed, slow = frozenset(hosts), loop.call_later(SLOW_CONNECT_S, on_slow)

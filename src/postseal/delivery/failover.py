@@ -9,6 +9,7 @@ positions in `database/wal_positions.py` instead.
 """
 
 import asyncio
+import errno
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -37,7 +38,10 @@ CHECK_EVERY_S: Final = 2.0
 SAVE_EVERY_S: Final = 5.0
 CLOCK_TOLERANCE_S: Final = 10.0
 DESTINATIONS_PER_CHECK: Final = 500
-NOT_SAVED_ADVICE: Final = "Make `data_dir` a writable directory, or postseal can miss a restore while it is stopped."
+NOT_SAVED_REMEDIES: Final = {
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "Free some space or inodes in `data_dir`"),
+    **dict.fromkeys((errno.EMFILE, errno.ENFILE), "If this persists, raise the limit on open files"),
+}
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 _skew_throttle = Throttle(every_s=3_600)
@@ -423,8 +427,10 @@ async def watched_database(
         try:
             await run_in_thread(positions.save)
         except OSError as error:
-            if _save_throttle.admit():
-                _log.warning("wal_positions_not_saved", why=error.strerror, advice=NOT_SAVED_ADVICE)
+            if _save_throttle.admit(why=error.strerror):
+                remedy = NOT_SAVED_REMEDIES.get(error.errno or 0, "Make `data_dir` a writable directory")
+                advice = f"{remedy}, or postseal can miss a restore while it is stopped."
+                _log.warning("wal_positions_not_saved", why=error.strerror, advice=advice)
 
     async with repeating("positions", save, every_s=SAVE_EVERY_S, on_exit_s=1.0), in_background(run()):
         yield
