@@ -133,8 +133,12 @@ async def test_a_child_is_replaced_while_another_is_still_starting(tmp_path: Pat
 
 
 @pytest.mark.anyio
-async def test_a_child_may_wait_for_the_database_until_it_freezes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("is_frozen", [True, False])
+async def test_a_child_may_wait_for_the_database_until_it_freezes_or_its_time_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_frozen: bool
+):
     """Regression: the long wait for crash recovery also applied to a frozen child."""
+    monkeypatch.setattr(supervisor, "MAX_OPENING_HEARTBEATS", 10**9 if is_frozen else 10)
     changes = "s.HEARTBEAT_S = 0.001; s.open_access = lambda *_, **__: s.time.sleep(600)"
     monkeypatch.setattr(supervisor, "CHILD_PROGRAM", f"import postseal.cli.supervisor as s; {changes}; s.run_child()")
     monkeypatch.setattr(Session, "import_timelines", heartbeats := Mock())
@@ -144,10 +148,12 @@ async def test_a_child_may_wait_for_the_database_until_it_freezes(tmp_path: Path
         starting = asyncio.create_task(parent._start(0))
         try:
             await until_async(lambda: heartbeats.call_count > 2)
-            assert not starting.done()
-            parent._children[0].send_signal(signal.SIGSTOP)
-            monkeypatch.setattr(supervisor, "HEARTBEAT_S", 0.001)
-            assert not await asyncio.wait_for(starting, WAIT_LIMIT_S)
+            if is_frozen:
+                assert not starting.done()
+                parent._children[0].send_signal(signal.SIGSTOP)
+                monkeypatch.setattr(supervisor, "HEARTBEAT_S", 0.001)
+            await until_async(starting.done)
+            assert not starting.result()
             assert await parent._children[0].wait() == -signal.SIGKILL
         finally:
             parent._kill_children()

@@ -60,7 +60,8 @@ RESTART_DELAY_S = 1.0
 HEARTBEAT_S = 1.0
 MAX_MISSED_HEARTBEATS = 60
 MAX_MISSED_AT_START = 120  # Imports are slow on a busy machine.
-OPENING = b"opening\n"  # The heartbeat while a child opens the database, whose crash recovery can take 16 minutes.
+OPENING = b"opening\n"  # The heartbeat while a child opens the database.
+MAX_OPENING_HEARTBEATS = 1_000  # The crash recovery of the embedded database may take 16 minutes.
 KILL_DELAY_S = 2.0  # Time for a child to log its own shutdown timeout and exit, before the supervisor kills it.
 METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
@@ -245,9 +246,11 @@ class Supervisor:
         stdin.write(msgspec.json.encode(self._settings) + b"\n" + Session.export_timelines())
         if self._stopping.is_set():
             stdin.close()
-        while (heartbeat := await _read_heartbeat(child, MAX_MISSED_AT_START)) == OPENING:
-            pass
-        return bool(heartbeat)
+        for _ in range(MAX_OPENING_HEARTBEATS):
+            if (heartbeat := await _read_heartbeat(child, MAX_MISSED_AT_START)) != OPENING:
+                return bool(heartbeat)
+        _kill_hung(child)
+        return False
 
     async def _restart_on_exit(self, number: int) -> None:
         while True:
@@ -317,10 +320,14 @@ async def _read_heartbeat(child: Process, max_missed: int) -> bytes:
             line = await asyncio.wait_for(heartbeats.readline(), HEARTBEAT_S)
             Session.import_timelines(line)
             return line
+    _kill_hung(child)
+    return b""
+
+
+def _kill_hung(child: Process) -> None:
     _log.error("server process hangs, killing it", pid=child.pid)
     with suppress(ProcessLookupError):
         child.kill()
-    return b""
 
 
 def _has_room(folder: str, size_bytes: int) -> bool:
