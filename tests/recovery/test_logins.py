@@ -259,6 +259,33 @@ async def test_the_open_intent_of_a_login_stops_no_other_tenants_move_or_deletio
 
 
 @pytest.mark.anyio
+async def test_a_pause_waits_for_the_intent_of_a_login_that_was_deleted_by_hand(
+    access: Access, application: Application, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
+    with application.connect() as connection:
+        connection.execute(*new_intent().psycopg())
+        execute(access, "DELETE FROM enqueue_logins")
+        async with open_cell(access, "acme") as cell:
+            assert f"session {connection.info.backend_pid} " in str(await fences.drain(cell))
+
+
+@pytest.mark.anyio
+async def test_a_former_login_without_an_intent_delays_no_deletion_and_cannot_insert_afterwards(
+    access: Access, application: Application, monkeypatch: pytest.MonkeyPatch
+):
+    """Its snapshot shows the permission, and not the fence."""
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
+    with application.connect() as connection:
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        await disallow(access, application.login)
+        async with open_cell(access, "acme") as cell:
+            await delete_tenant(cell, "os:ada", "contract ended", grace_hours=0)
+        with pytest.raises(errors.SerializationFailure):
+            connection.execute(*new_intent().psycopg())
+
+
+@pytest.mark.anyio
 async def test_the_wait_for_a_transaction_continues_after_its_role_is_dropped(
     access: Access, application: Application, monkeypatch: pytest.MonkeyPatch
 ):

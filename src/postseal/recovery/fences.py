@@ -185,6 +185,7 @@ async def delete_tenant(
 # * It belongs to the service.
 # * It belongs to a login of this tenant.
 # * It belongs to a former login of this tenant, and has written to `intents`. `may_enqueue` refuses later intents.
+#   A role that neither table knows may be such a login, because an administrator can delete a row by hand.
 # A session keeps the number of its role, even if the role is renamed or dropped, or loses its membership.
 OPEN_TRANSACTIONS: LiteralString = """
 SELECT l.virtualxid, format('session %%s of %%s', pid, pg_get_userbyid(a.usesysid))
@@ -197,9 +198,11 @@ WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = cur
           WHERE r.rolname = ANY (%(service_roles)s::text[]) AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
       )
       OR a.usesysid IN (SELECT role::oid FROM enqueue_logins WHERE tenant = %(tenant)s)
-      OR (
+      OR pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock') AND (
           a.usesysid IN (SELECT role FROM former_logins WHERE tenant = %(tenant)s)
-          AND pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
+          OR a.usesysid NOT IN (
+              SELECT role FROM former_logins UNION ALL SELECT role::oid FROM enqueue_logins WHERE role IS NOT NULL
+          )
       )
   )
 """
