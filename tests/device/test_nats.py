@@ -884,7 +884,10 @@ def test_a_device_that_cannot_use_nats_sends_over_http(
         send(device, 1)
         assert device.sync().acknowledged == 1
     [condition] = Device.inspect(home).conditions
-    assert (condition.code, advice in condition.text, "nary" in repr(condition)) == ("nats_failed", True, False)
+    assert (condition.code, advice in condition.text, "nary" in repr(condition)) == ("nats_unusable", True, False)
+    monkeypatch.undo()
+    Device(home, nats="nats://host").close()
+    assert Device.inspect(home).conditions == []
 
 
 async def test_a_copy_of_the_service_cannot_acknowledge_an_event(

@@ -76,8 +76,10 @@ def choose_transport(
         broker.check_url(nats_url)
     except ValueError as error:
         advice = "Correct that, or unset POSTSEAL_DEVICE_NATS. Then restart the program."
-        conditions.report(TRANSPORT, "nats_failed", f"NATS cannot be used, so events use HTTP: {error}", advice)
+        conditions.report(TRANSPORT, "nats_unusable", f"NATS cannot be used, so events use HTTP: {error}", advice)
         return partial(HttpClient, session)
+    if (earlier := conditions.get(TRANSPORT)) and earlier.code == "nats_unusable":
+        conditions.clear(TRANSPORT, "the configuration of NATS is valid again")
     return partial(NatsClient, session, nats_url, Fallback(conditions), is_stopping)
 
 
