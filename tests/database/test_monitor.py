@@ -193,13 +193,13 @@ def test_a_frozen_server_is_reported_while_a_start_waits(home: Path, monkeypatch
         monkeypatch.setattr(embedded, "REPORT_WAIT_SECONDS", 0)
         monkeypatch.setattr(embedded, "UNRESPONSIVE_SECONDS", 0)
         embedded._ensure_running(Home(home), structlog.get_logger())
-    assert [(line["event"], line["log_level"]) for line in logs[:2]] == [(SILENT, "error"), (STUCK, "warning")]
+    assert [(line["event"], line["log_level"]) for line in logs[:2]] == [(SILENT, "error"), (STUCK, "error")]
 
 
 def test_a_stop_that_needs_force_is_reported(home: Path):
     with capture_logs() as logs, embedded.start_or_join(home, log=structlog.get_logger()):
         kill_postmaster(home, signal.SIGSTOP)
-    assert logs[-1]["event"] == STUCK
+    assert (logs[-1]["event"], logs[-1]["log_level"]) == (STUCK, "error")  # Commands show only errors.
 
 
 @pytest.mark.anyio

@@ -111,7 +111,7 @@ class EmbeddedServer:
 
 def _report_stuck(home: Home, log: FilteringBoundLogger) -> None:
     advice = "postseal ends PostgreSQL by force. The next start runs crash recovery, which loses no commit."
-    log.warning("embedded_database_is_stuck", home=str(home.root), log_file=str(home.log_file), advice=advice)
+    log.error("embedded_database_is_stuck", home=str(home.root), log_file=str(home.log_file), advice=advice)
 
 
 def _is_same_file(descriptor: int, path: Path) -> bool:

@@ -271,8 +271,8 @@ WHERE tenant = %(tenant)s AND accept_until < now() + interval '3 days'
   AND NOT EXISTS (SELECT FROM signing_keys WHERE tenant = %(tenant)s AND state = 'active')
 """
 DATABASE_DISK_LOW: LiteralString = """
-SELECT '', 'database', 'is running out of disk space: enlarge the disk or free some space, but delete no file of the '
-                       'database. Below `min_free_disk_mb`, new events and deliveries are refused'
+SELECT '', 'database', 'is running out of disk space or inodes: enlarge the disk or free some space, but delete no '
+                       'file of the database. Below `min_free_disk_mb`, new events and deliveries are refused'
 WHERE %(is_disk_low)s
 """
 

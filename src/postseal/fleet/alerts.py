@@ -536,7 +536,7 @@ SELECT nullif(f.evaluated_at, '-infinity') AS evaluated_at, f.project, f.destina
     WHEN f.destination IS NOT NULL AND f.head > f.pushed AND EXISTS (
         SELECT FROM incidents
         WHERE tenant = %(tenant)s AND kind = 'disk_low' AND project = '' AND subject = 'database' AND is_present
-    ) THEN 'alerts wait, and the database''s disk is almost full: free some space'
+    ) THEN 'alerts wait, and the database''s disk is almost full: free some space or inodes'
     WHEN f.destination IS NOT NULL AND (
         SELECT coalesce(resolved_at, fired_at) < now() - interval '5 minutes' FROM alert_entries
         WHERE tenant = f.tenant AND position > f.pushed ORDER BY position LIMIT 1
