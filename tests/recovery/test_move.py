@@ -36,7 +36,7 @@ from postseal.delivery.sweep import composed_sweep
 from postseal.errors import AdminError, Reason, Receipt, Refusal, Refused, Unavailable
 from postseal.feed.events import FeedReader
 from postseal.fleet import alerts
-from postseal.ingest import commit, receive
+from postseal.ingest import receive
 from postseal.recovery import fences, move
 from postseal.recovery.backup import back_up, restore
 from postseal.recovery.cells import number_cell, open_cell, wait_for_standbys
@@ -657,10 +657,7 @@ async def test_a_write_that_ignores_the_fence_stops_the_move(cells: Cells) -> No
     assert not rows_of(cells.target)
 
 
-async def test_no_part_of_the_service_touches_a_paused_tenant(
-    cells: Cells, healthy: Healthy, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(commit, "LOCKED_WAIT_S", 0)
+async def test_no_part_of_the_service_touches_a_paused_tenant(cells: Cells, healthy: Healthy) -> None:
     source, device, neighbour = cells.source, healthy.whole, healthy.foreign
     insert_intent(source)
     execute(source, "INSERT INTO presence SELECT tenant, producer, project FROM streams")
@@ -675,7 +672,7 @@ async def test_no_part_of_the_service_touches_a_paused_tenant(
         requests = [device.inbound(device.envelope(11)), device.inbound(b"{}")]
         for verdict in await asyncio.gather(*map(service.inbox.receive, requests)):
             assert isinstance(verdict, Refusal)
-            assert verdict.reason is Reason.UNAVAILABLE
+            assert (verdict.reason, verdict.is_fenced) == (Reason.UNAVAILABLE, True)
         assert isinstance(await service.inbox.receive(neighbour.inbound(neighbour.envelope(4))), Receipt)
         await service.evaluator.once()
     async with composed_sweep(cells.settings, source) as sweeper:

@@ -146,7 +146,7 @@ class Committer:
                 verdicts = [verdict or next(retried) for verdict in verdicts]
         except Unavailable as error:
             return _fill_in(verdicts, entries, error)
-        return _fill_in(verdicts, entries, Unavailable("the stream or feed is locked, or the tenant is not active"))
+        return _fill_in(verdicts, entries, Unavailable("another transaction has locked the stream or the feed"))
 
     async def audit(self, entry: AuditOnly) -> Refusal:
         """Commit the audit event and return its refusal, or `unavailable`."""
@@ -430,14 +430,14 @@ class CommitConnection:
 
 
 def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
-    """Add an entry's rows to the group and return its verdict, or None if its stream is locked elsewhere or fenced.
+    """Add an entry's rows to the group and return its verdict, or None if its stream is locked elsewhere.
 
     Each envelope sees the effects of the earlier ones, as if it had its own transaction.
     """
+    if entry.caller.tenant in group.fenced:
+        refusal = unavailable(entry.correlation_id, entry.event_identity)
+        return replace(refusal, detail=str(TenantFenced()), is_fenced=True)
     if isinstance(entry, AuditOnly):
-        if entry.caller.tenant in group.fenced:
-            refusal = unavailable(entry.correlation_id, entry.event_identity)
-            return replace(refusal, detail=str(TenantFenced()), is_fenced=True)
         group.audits.append((entry, "refused", entry.reason))
         return Refusal(entry.reason, entry.correlation_id, entry.detail, event_identity=entry.event_identity)
     key, identity = entry.stream, entry.event_identity

@@ -203,6 +203,9 @@ async def open_group(
         cursor = Cursor(floor, contiguous, highest, bitmap_from_bytes(above))
         kept_s = default_retention_s if retention_s is None else retention_s
         group.streams[StreamKey(tenant, stream)] = LockedStream(project, producer, cursor, retired, kept_s)
+    if missing := list({key.tenant for key in streams if key not in group.streams}):
+        [fenced] = await exchange(connection, [_READ_FENCES(tenants=arrays.texts(missing))])
+        group.fenced.update(tenant for (tenant,) in fenced.rows)
     for tenant, keyid, state in states.rows:
         group.keys[tenant, keyid] = KeyState(state)
     for by_event_id, tenant, stream, name, value in found.rows:
