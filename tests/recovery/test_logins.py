@@ -328,3 +328,66 @@ async def test_a_pause_waits_for_a_login_that_has_lost_the_enqueue_role(
         execute(access, f'REVOKE postseal_enqueue FROM "{application.login}"')
         async with open_cell(access, "acme") as cell:
             assert f"session {connection.info.backend_pid} " in str(await fences.drain(cell))
+
+
+def test_a_trigger_of_the_owner_has_only_the_permission_of_the_login(access: Access, application: Application):
+    """Regression: row-level security exempts the owner, so the trigger ignored both the tenant and its fence."""
+    new_tenant(access, "umbra")
+    execute(
+        access,
+        """
+        CREATE TABLE public.orders (tenant text);
+        GRANT INSERT ON public.orders TO PUBLIC;
+        CREATE FUNCTION public.announce() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
+            INSERT INTO postseal.intents (tenant, project, destination, idempotency_key, data)
+            VALUES (NEW.tenant, 'apollo', 'orders', 'key', '{}');
+            RETURN NEW;
+        END $$;
+        CREATE TRIGGER announce AFTER INSERT ON public.orders FOR EACH ROW EXECUTE FUNCTION public.announce();
+        """,
+    )
+    order = "INSERT INTO public.orders VALUES (%s)"
+    with psycopg.connect(application.conninfo, autocommit=True) as connection:
+        connection.execute(order, ["acme"])
+        with pytest.raises(errors.InsufficientPrivilege):
+            connection.execute(order, ["umbra"])
+        execute(access, "INSERT INTO fences (tenant, state) VALUES ('acme', 'deleting')")
+        with pytest.raises(errors.ObjectInUse):
+            connection.execute(order, ["acme"])
+    assert execute(access, "SELECT FROM intents") == 1
+
+
+@pytest.mark.anyio
+async def test_a_snapshot_from_before_a_pause_cannot_insert_an_intent(access: Access, application: Application):
+    """Regression: a later transaction imported the snapshot, so the pause did not wait for it."""
+    with application.connect() as connection:
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        async with open_cell(access, "acme") as cell, cell.transaction():
+            await fences.set_fence(cell, "os:ada", fences.Fence("deleting", None, None))
+        with pytest.raises(errors.SerializationFailure):
+            connection.execute(*new_intent().psycopg())
+
+
+@pytest.mark.anyio
+async def test_a_pause_waits_for_the_intent_of_a_login_that_can_become_the_owner(
+    access: Access, application: Application, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
+    execute(access, f'GRANT postseal_owner TO "{application.login}"')
+    with application.connect() as connection:
+        connection.execute(*new_intent().psycopg())
+        async with open_cell(access, "acme") as cell:
+            assert f"session {connection.info.backend_pid} " in str(await fences.drain(cell))
+
+
+def test_former_logins_reach_no_other_cluster(access: Access, application: Application, target: Access, archive: Path):
+    """Regression: another tenant's login had the same number there, and blocked this tenant's move and deletion."""
+    asyncio.run(disallow(access, application.login))
+    back_up(access, archive)
+    with empty_database(access) as restored:
+        restore(restored, archive, "os:ada")
+        assert not execute(restored, "SELECT FROM former_logins")
+    target.migrate()
+    asyncio.run(number_cell(target, 1))
+    asyncio.run(Cells(access, target, Settings()).move())
+    assert not execute(target, "SELECT FROM former_logins")

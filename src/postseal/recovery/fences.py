@@ -54,9 +54,13 @@ INSERT INTO fences (tenant, state, move, peer) VALUES (%(tenant)s, %(state)s, %(
 ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move, peer = excluded.peer,
     since = CASE WHEN fences.state = excluded.state THEN fences.since ELSE excluded.since END
 """
+# A snapshot that hides the fence shows an outdated row after this update, so `may_enqueue` refuses its intents.
+TOUCH_LOGINS: LiteralString = "UPDATE enqueue_logins SET projects = projects WHERE tenant = %(tenant)s"
 DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
 # Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.
 END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
+# After the wait for open transactions, no former login can have an intent.
+FORGET_LOGINS: LiteralString = "DELETE FROM former_logins WHERE tenant = %(tenant)s"
 FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
 VALID_LOGINS: LiteralString = "SELECT login, tenant FROM enqueue_logins WHERE login = pg_get_userbyid(role)"
 HOLDS: LiteralString = "SELECT hold FROM holds WHERE tenant = %(tenant)s"
@@ -88,6 +92,7 @@ async def require_fence(cell: Cell, fence: Fence) -> None:
 async def set_fence(cell: Cell, account: str, fence: Fence, **detail: object) -> None:
     """Store and audit a fence, in the caller's transaction."""
     await cell.query(SET_FENCE, **fence._asdict())
+    await cell.query(TOUCH_LOGINS)
     await audit_fence(cell, account, fence, **detail)
 
 
@@ -180,31 +185,31 @@ async def delete_tenant(
     return sorted(login for login, tenant in logins if tenant == cell.tenant)
 
 
-# An open transaction counts in three cases. In the first two, it need not have written yet, because an old snapshot
-# does not show the fence.
-# * It belongs to the service.
-# * It belongs to a login of this tenant.
-# * It belongs to a former login of this tenant, and has written to `intents`. `may_enqueue` refuses later intents.
-#   A role that neither table knows may be such a login, because an administrator can delete a row by hand.
+# A transaction that has written to `intents` counts if it belongs to a present or former login of this tenant.
 # A session keeps the number of its role, even if the role is renamed or dropped, or loses its membership.
+#
+# The owner's other transactions, such as backups, do not count. Another role's transaction also counts in these cases:
+# * It belongs to the service. It need not have written yet, because its snapshot may hide the fence.
+# * It belongs to a login of this tenant. That login may have been allowed too late for TOUCH_LOGINS.
+# * It has written to `intents`, and neither table knows its role. An administrator may have deleted the row by hand.
 OPEN_TRANSACTIONS: LiteralString = """
+WITH logins AS (
+    SELECT tenant, role::oid, true AS is_allowed FROM enqueue_logins WHERE role IS NOT NULL
+    UNION ALL SELECT tenant, role, false FROM former_logins
+), writers AS (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
 SELECT l.virtualxid, format('session %%s of %%s', pid, pg_get_userbyid(a.usesysid))
 FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = current_database()
-  AND NOT pg_has_role(a.usesysid, current_user, 'MEMBER')
-  AND (
-      EXISTS (
-          SELECT FROM pg_roles r
-          WHERE r.rolname = ANY (%(service_roles)s::text[]) AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
-      )
-      OR a.usesysid IN (SELECT role::oid FROM enqueue_logins WHERE tenant = %(tenant)s)
-      OR pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock') AND (
-          a.usesysid IN (SELECT role FROM former_logins WHERE tenant = %(tenant)s)
-          OR a.usesysid NOT IN (
-              SELECT role FROM former_logins UNION ALL SELECT role::oid FROM enqueue_logins WHERE role IS NOT NULL
+  AND CASE
+      WHEN pid IN (TABLE writers) AND a.usesysid IN (SELECT role FROM logins WHERE tenant = %(tenant)s) THEN true
+      WHEN pg_has_role(a.usesysid, current_user, 'MEMBER') THEN false
+      ELSE EXISTS (
+              SELECT FROM pg_roles r
+              WHERE r.rolname = ANY (%(service_roles)s::text[]) AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
           )
-      )
-  )
+          OR a.usesysid IN (SELECT role FROM logins WHERE tenant = %(tenant)s AND is_allowed)
+          OR (pid IN (TABLE writers) AND a.usesysid NOT IN (SELECT role FROM logins))
+      END
 """
 # A prepared transaction can write nothing more, so it counts only if it has written to our schema.
 PREPARED_TRANSACTIONS: LiteralString = """

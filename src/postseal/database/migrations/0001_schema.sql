@@ -672,7 +672,7 @@ CREATE TABLE enqueue_logins (
 GRANT SELECT, INSERT, DELETE ON enqueue_logins TO {prefix}_admin;
 
 -- The roles of deleted or replaced rows of `enqueue_logins`. An open transaction of such a role may still have an intent
--- of the tenant. In another cluster the number can belong to an unrelated role, for which a pause then also waits.
+-- of the tenant. A move and a restore discard these rows, because the numbers mean other roles in another cluster.
 CREATE TABLE former_logins (
     tenant text COLLATE "C" NOT NULL REFERENCES tenants,
     role   oid NOT NULL,
@@ -734,10 +734,11 @@ BEGIN
     ELSIF current_setting('transaction_isolation') = 'read committed' THEN
         RETURN true;
     END IF;
-    -- The transaction's snapshot may show a deleted row. Locking that row raises a serialization failure.
+    -- The transaction's snapshot may show a deleted row, or hide a fence. Setting a fence updates the row, so in both
+    -- cases locking the row raises a serialization failure.
     -- The rollback releases the lock at once, so that an open transaction cannot delay `postseal login disallow`.
     BEGIN
-        PERFORM FROM enqueue_logins WHERE tenant = wanted_tenant AND login = session_user FOR KEY SHARE;
+        PERFORM FROM enqueue_logins WHERE tenant = wanted_tenant AND login = session_user FOR SHARE;
         RAISE raise_exception;
     EXCEPTION WHEN raise_exception THEN
         RETURN true;
@@ -750,6 +751,19 @@ CREATE POLICY intents_of_a_login ON intents FOR INSERT TO {prefix}_enqueue WITH 
 CREATE POLICY intents_to_seal ON intents FOR ALL TO {prefix}_delivery USING (true) WITH CHECK (true);
 CREATE POLICY intents_to_see ON intents FOR SELECT TO {prefix}_admin USING (true);
 CREATE POLICY intents_to_cancel ON intents FOR DELETE TO {prefix}_admin USING (true);
+
+-- Policies do not apply to a login with BYPASSRLS, or inside a SECURITY DEFINER function of the owner or a superuser.
+-- The trigger makes the same check there. The owner's own sessions stay exempt, because they restore and move tenants.
+CREATE FUNCTION check_intent() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = postseal, pg_temp AS $$
+BEGIN
+    PERFORM may_enqueue(NEW.tenant, NEW.project);
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION check_intent FROM PUBLIC;
+CREATE TRIGGER intents_without_policy BEFORE INSERT ON intents FOR EACH ROW
+    WHEN (NOT row_security_active('intents'::regclass) AND NOT pg_has_role(session_user, '{prefix}_owner', 'MEMBER'))
+    EXECUTE FUNCTION check_intent();
 
 
 -- Broadcasts
