@@ -117,6 +117,7 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
         UPDATE destination_health SET failing_since = now(), last_code = 'status_5xx' WHERE stream = {orders.stream};
         UPDATE webhooks SET failing_since = now(), last_code = 'connect_failed';
         UPDATE feed_ranges SET appended_at = now() - interval '1 hour';
+        UPDATE subscriptions SET created_at = now() - interval '1 hour';
         UPDATE credentials SET revoked_at = now() WHERE device IN ('locked', 'gone');
         UPDATE devices SET retired_at = now() WHERE device = 'gone';
         UPDATE credentials SET created_at = now() - interval '80 days', expires_at = now() + interval '1 day'
@@ -347,6 +348,22 @@ async def test_future_times_hide_no_problem(watched: Watched, access: Access):
     await watched.evaluate(set_back, time_passes, WAIT)
     stalled = ("device/sensor", "destination/idle", "subscription/billing")
     assert await watched.firing() == {"device_silent device/sensor", *(f"no_progress {each}" for each in stalled)}
+
+
+async def test_a_new_subscription_and_a_webhook_that_makes_progress_raise_no_alert(watched: Watched):
+    """Regression: each refusal of a rate limit marked the webhook as failing, and old events counted as a stall."""
+    watched.watch(AlertKind.DESTINATION_FAILING, AlertKind.NO_PROGRESS)
+    behind = """
+        INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
+        INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
+        INSERT INTO webhooks VALUES ('acme', 'apollo', 'billing', 99, 'https://127.0.0.1:1/', 'json', false, 1, 1);
+        INSERT INTO feeds (tenant, project, head) VALUES ('acme', 'apollo', 1);
+        INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now() - interval '1 hour', false);
+        UPDATE webhooks SET failing_since = now(), last_code = 'status_5xx', last_success_at = now()"""
+    assert await watched.evaluate(behind, WAIT) == []
+    later = "UPDATE subscriptions SET created_at = {0}; UPDATE webhooks SET last_success_at = {0}"
+    await watched.evaluate(later.format("now() - interval '16 minutes'"), WAIT)
+    assert await watched.firing() == {"destination_failing subscription/billing", "no_progress subscription/billing"}
 
 
 LEASED = "UPDATE queue SET stage = 'leased', token = gen_random_uuid()"

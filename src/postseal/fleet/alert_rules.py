@@ -166,12 +166,14 @@ SELECT d.project, 'destination/' || d.destination, concat('fails with ', h.last_
 {PUSH_DESTINATIONS}
   AND {IN_USE} AND {UNHEALTHY} AND ({_HAS_OLD_FAILURE} AND (SELECT attempt = 0 {_FIRST_QUEUED})) IS NOT TRUE
 """
+# A webhook that alternates between successes and failures could be failing at each evaluation.
 WEBHOOK_FAILS: LiteralString = f"""
 SELECT project, 'subscription/' || subscription, concat('has a webhook that fails with ', last_code, CASE
     WHEN last_code = 'status_429' THEN {_IS_LIMITED}
     ELSE concat({_MAY_BE_OURS}, ': check the receiver, then run `postseal webhook send-now`') END)
 FROM webhooks JOIN subscription_cursors c USING (tenant, project, subscription) JOIN feeds f USING (tenant, project)
 WHERE tenant = %(tenant)s AND failing_since IS NOT NULL AND c.position < f.head
+  AND last_success_at BETWEEN now() - interval '1 minute' AND clock_timestamp() IS NOT TRUE
 """  # noqa: S608 - a constant
 PUSH_STALLED: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
@@ -237,8 +239,9 @@ SELECT project, 'subscription/' || subscription, coalesce((
     FROM webhooks w
     WHERE (w.tenant, w.project, w.subscription) = (c.tenant, c.project, c.subscription)
 ), 'has events that no reader acknowledges: start a reader, or run `postseal subscription delete`')
-FROM subscription_cursors c
-WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
+FROM subscription_cursors c JOIN subscriptions s USING (tenant, project, subscription)
+WHERE tenant = %(tenant)s
+  AND coalesce(acknowledged_at, s.created_at) BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
   AND (SELECT appended_at FROM feed_ranges r
        WHERE r.tenant = c.tenant AND r.project = c.project AND r.last_position > c.position
        ORDER BY r.last_position LIMIT 1) NOT BETWEEN now() - interval '15 minutes' AND clock_timestamp()
