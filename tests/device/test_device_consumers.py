@@ -1,10 +1,13 @@
 """The consumer client behind proxies, and in forked processes."""
 
 import asyncio
+import itertools
 import re
 import socket
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -17,7 +20,7 @@ from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailabl
 from postseal.consumer import feed as feed_module
 from postseal.device import Device
 from postseal.device.network.http import Backoff
-from until import until_async
+from until import WAIT_LIMIT_S, until_async
 
 TIMEOUT = answer("504 Gateway Timeout", b"<html>")
 
@@ -395,3 +398,26 @@ def test_a_commands_data_is_sorted_if_possible(plane: Plane, units: object, sent
     ):
         commands.send("sensor", "acme.restart", {"units": units})
     assert sent in requests[0]
+
+
+def test_an_interrupt_at_any_step_of_a_pause_lets_the_feed_close():
+    """Regression: the interrupt left the lock of a `threading.Event` locked, and `close` waited for it forever."""
+    for step in range(1_000):
+        feed, steps = Feed("http://127.0.0.1:1", "credential", project=PROJECT), itertools.count(-step)
+
+        def interrupt(_frame: object, event: str, _argument: object, steps: Iterator[int] = steps) -> None:
+            if event in ("call", "c_return") and next(steps) == 0:  # Python runs signal handlers at these points.
+                raise KeyboardInterrupt
+
+        with suppress(KeyboardInterrupt):
+            sys.setprofile(interrupt)  # Python removes a profiler that raises.
+            feed._transport.closed.wait(0.001)
+            sys.setprofile(None)
+        (closing := threading.Thread(target=feed.close, daemon=True)).start()
+        closing.join(WAIT_LIMIT_S)
+        assert not closing.is_alive()
+        assert feed._transport.closed.wait(WAIT_LIMIT_S)
+        if next(steps) <= 0:
+            assert step > 3
+            return
+    pytest.fail("the pause has too many steps")

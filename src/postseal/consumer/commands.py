@@ -14,6 +14,7 @@ from msgspec import Raw, Struct, to_builtins
 from msgspec.json import encode
 
 from postseal.consumer.transport import Transport, cancellation, log
+from postseal.device.interrupts import Latch
 from postseal.device.network.connection import TlsCache
 from postseal.device.network.failover import LastResponse
 from postseal.errors import (
@@ -178,7 +179,7 @@ class Commands:
         )
         self._transports = [self._connect()]
         self._idle = list(self._transports)
-        self._closed = threading.Event()
+        self._closed = Latch()
 
     def __enter__(self) -> Self:
         return self
@@ -399,7 +400,7 @@ def _in_thread(
 ) -> Callable[Concatenate["AsyncCommands", P], Coroutine[Any, Any, T]]:
     @wraps(method)
     async def run(self: "AsyncCommands", /, *args: P.args, **kwargs: P.kwargs) -> T:
-        cancelled = threading.Event()
+        cancelled = Latch()
 
         def work() -> T:
             cancellation.set(cancelled)

@@ -17,6 +17,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
+from postseal.device.interrupts import Latch
 from postseal.device.logs import get_logger
 from postseal.device.network.connection import TlsCache
 from postseal.device.network.failover import MAX_ADDRESSES, LastResponse
@@ -127,7 +128,7 @@ class Transport:
         if not (credential and credential.isascii() and credential.isprintable()):
             raise ValueError("The credential is empty or malformed. Create one with `postseal credential create`.")
         require_names(project=project)
-        self.closed = threading.Event()
+        self.closed = Latch()
         self._client = _Client(Session(url, last_response=last_response or LastResponse()))
         if tls:
             self._client.connection.get_tls_context = tls.get

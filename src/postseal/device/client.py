@@ -16,6 +16,7 @@ from weakref import finalize
 
 from postseal.device import background, system
 from postseal.device.identity import NO_DEVICE, REFUSALS, read_identity
+from postseal.device.interrupts import Latch
 from postseal.device.keys import KEY_FAULTS, KEYRING_ADVICE, KeyStore, is_waiting_for_keyring
 from postseal.device.logs import log
 from postseal.device.network.http import Backoff
@@ -204,7 +205,7 @@ class Device:
         with suppress(HomeUnusable, OutboxFull):  # The sync reports these.
             read_identity(self._store)  # Raises NotEnrolled. A sync would not, if the home has no projects.
         try:
-            report = self._sync_now(retry_for_s, threading.Event())
+            report = self._sync_now(retry_for_s, Latch())
         except BaseException as error:
             if isinstance(error, SystemExit) or system.is_interruption(error):
                 self._report_interruption()
@@ -262,7 +263,7 @@ class Device:
         """
         _require_handlers(handler)
         require_seconds(wait_s=wait_s)
-        report, stop, upload = ReceiveReport(), threading.Event(), partial(self._upload_briefly, threading.Event())
+        report, stop, upload = ReceiveReport(), Latch(), partial(self._upload_briefly, Latch())
         # The results of earlier calls are uploaded during the claim, because a time limit may end every call there.
         earlier, wait_s = self._find_unsent(), math.ceil(min(max(wait_s, 0), MAX_WAIT_S))
         claim = partial(self._receive, handler, wait_s=wait_s, stop=stop, upload=upload, report=report)
@@ -323,7 +324,7 @@ class Device:
         Failures become conditions. Returns the error of `first_claim`, unless a later claim has worked.
         """
         projects = projects - self._workers.syncer.find_stalled_projects()
-        stop, has_ended, errors = threading.Event(), threading.Event(), list[BaseException]()
+        stop, has_ended, errors = Latch(), Latch(), list[BaseException]()
 
         def upload() -> None:
             try:
@@ -359,7 +360,7 @@ class Device:
         `has_claimed` says whether the previous claim had commands.
         """
         pause_s, backoff = UPLOAD_POLL_S, Backoff()
-        has_worked, is_late = False, threading.Event()
+        has_worked, is_late = False, Latch()
         while not upload_ended.wait(pause_s):
             is_throttled = system.uptime_s() - self._workers.session.throttled_s < LONGEST_PAUSE_S
             if self._home.is_locked("receiving") or is_throttled:

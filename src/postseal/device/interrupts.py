@@ -1,9 +1,9 @@
-"""Context managers that clean up even if a signal handler raises, as on Ctrl-C or an application's time limit."""
+"""Context managers, locks and events that stay usable if a signal handler raises, as on Ctrl-C or a time limit."""
 
 import threading
 import weakref
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial, wraps
 from itertools import starmap
 from typing import Any, ParamSpec, TypeVar, cast
@@ -64,3 +64,32 @@ def hold_lock(lock: "threading.Lock | threading.RLock", timeout_s: float = -1) -
 
 holding = interruptible(hold_lock)
 """Write `with holding(lock)` instead of `with lock` in code that the application's main thread can run."""
+
+
+class Latch(threading.Event):
+    """An event that is set only once. Use it if the application's main thread waits for it.
+
+    An interrupt in `Event.wait` can leave the event's own lock locked, and `set` then blocks forever.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._gate = threading.Lock()
+        self._gate.acquire()
+        self._unreleased = [self._gate]  # Only one caller can pop it.
+
+    def is_set(self) -> bool:
+        """Whether `set` was called."""
+        return not self._unreleased
+
+    def set(self) -> None:
+        """End all waits. This never blocks, so a signal handler may call it."""
+        with suppress(IndexError):
+            self._unreleased.pop().release()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait for up to `timeout` seconds, and return whether the latch is set."""
+        if self.is_set():
+            return True
+        with holding(self._gate, -1 if timeout is None else max(timeout, 0)):
+            return self.is_set()

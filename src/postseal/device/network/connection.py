@@ -24,7 +24,7 @@ from urllib.request import getproxies, proxy_bypass
 
 from postseal.client_tls import advise_on_cert_file, create_client_context
 from postseal.device import system
-from postseal.device.interrupts import holding
+from postseal.device.interrupts import Latch, holding
 from postseal.errors import NO_ROUTE, RETRIES, RequestLost, Unreachable
 from postseal.urls import format_proxy_login, split_server_url
 
@@ -155,7 +155,7 @@ class Connection:
         self.busy_until_s = 0.0  # The running deadline, or the time of the last step. A thread far beyond it hangs.
         self.link_s = 0.0  # How long the latest request occupied the link, without the latency. 0 if unknown.
         self.is_closed = self.was_suspended = False
-        self.aborted = threading.Event()  # Each request has its own.
+        self.aborted = Latch()  # Each request has its own.
         self.preferred: str | None = None  # The address at which the first connection starts.
         self.get_tls_context: Callable[[], ssl.SSLContext] = _create_tls_context
         self._group = group
@@ -201,7 +201,7 @@ class Connection:
     def after_fork(self) -> None:
         """Close a child's copy of the socket. The child would otherwise read the responses to its parent's requests."""
         _handshakes.clear()
-        self.aborted = threading.Event()
+        self.aborted = Latch()
         if self._socket is not None:
             with suppress(OSError):  # Another thread has just closed it.
                 os.close(self._socket.detach())  # `close` would wait for a response that a thread was reading.

@@ -21,7 +21,7 @@ import msgspec
 
 from postseal import tracing
 from postseal.device import system
-from postseal.device.interrupts import holding
+from postseal.device.interrupts import Latch, holding
 from postseal.device.network import responses
 from postseal.device.network.connection import Connection, LoginRefused, Offline, TimedOut, network_error
 from postseal.device.network.failover import Failover, LastResponse, blames_address, choose_outcome
@@ -403,7 +403,7 @@ class HttpClient:
         headers, backoff, failures, lost = {"User-Agent": self.user_agent, **headers}, Backoff(), 0, None
         refused_s, late_refusal = math.inf, None
         with holding(self._lock):
-            self.connection.aborted = aborted = threading.Event()
+            self.connection.aborted = aborted = Latch()
             try:
                 self._is_long_poll, self._started_s = wait_s > 0, time.monotonic()
                 if len(body or b"") > LARGE_BODY_BYTES:
