@@ -193,6 +193,7 @@ async def test_alerts_name_the_remedy_for_a_rejection_and_an_unread_subscription
     commands.end(1, "dead", "rejected")
     unread = """
         INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
+        UPDATE subscriptions SET created_at = now() - interval '1 hour';
         INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
         INSERT INTO feeds (tenant, project, head) VALUES ('acme', 'apollo', 1);
         INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now() - interval '1 hour', false)"""
@@ -359,10 +360,11 @@ async def test_a_new_subscription_and_a_webhook_that_makes_progress_raise_no_ale
         INSERT INTO webhooks VALUES ('acme', 'apollo', 'billing', 99, 'https://127.0.0.1:1/', 'json', false, 1, 1);
         INSERT INTO feeds (tenant, project, head) VALUES ('acme', 'apollo', 1);
         INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now() - interval '1 hour', false);
-        UPDATE webhooks SET failing_since = now(), last_code = 'status_5xx', last_success_at = now()"""
+        UPDATE webhooks SET failing_since = now(), last_code = 'status_5xx', last_status = 503, failures = 1,
+                            last_success_at = now()"""
     assert await watched.evaluate(behind, WAIT) == []
-    later = "UPDATE subscriptions SET created_at = {0}; UPDATE webhooks SET last_success_at = {0}"
-    await watched.evaluate(later.format("now() - interval '16 minutes'"), WAIT)
+    later = "UPDATE subscriptions SET created_at = now() - interval '16 minutes'; UPDATE webhooks SET failures = 3"
+    await watched.evaluate(later, WAIT)
     assert await watched.firing() == {"destination_failing subscription/billing", "no_progress subscription/billing"}
 
 

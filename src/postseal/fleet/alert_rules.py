@@ -166,14 +166,15 @@ SELECT d.project, 'destination/' || d.destination, concat('fails with ', h.last_
 {PUSH_DESTINATIONS}
   AND {IN_USE} AND {UNHEALTHY} AND ({_HAS_OLD_FAILURE} AND (SELECT attempt = 0 {_FIRST_QUEUED})) IS NOT TRUE
 """
-# A webhook that alternates between successes and failures could be failing at each evaluation.
+# A webhook is spared for its first two 503s after a recent success, because a rate limit can cause these all the time.
 WEBHOOK_FAILS: LiteralString = f"""
 SELECT project, 'subscription/' || subscription, concat('has a webhook that fails with ', last_code, CASE
     WHEN last_code = 'status_429' THEN {_IS_LIMITED}
     ELSE concat({_MAY_BE_OURS}, ': check the receiver, then run `postseal webhook send-now`') END)
 FROM webhooks JOIN subscription_cursors c USING (tenant, project, subscription) JOIN feeds f USING (tenant, project)
 WHERE tenant = %(tenant)s AND failing_since IS NOT NULL AND c.position < f.head
-  AND last_success_at BETWEEN now() - interval '1 minute' AND clock_timestamp() IS NOT TRUE
+  AND (last_status = 503 AND failures <= 2
+       AND last_success_at BETWEEN now() - interval '1 minute' AND clock_timestamp()) IS NOT TRUE
 """  # noqa: S608 - a constant
 PUSH_STALLED: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination,
