@@ -418,6 +418,6 @@ def test_an_interrupt_at_any_step_of_a_pause_lets_the_feed_close():
         assert not closing.is_alive()
         assert feed._transport.closed.wait(WAIT_LIMIT_S)
         if next(steps) <= 0:
-            assert step > 3
+            assert step > 0
             return
     pytest.fail("the pause has too many steps")

@@ -67,29 +67,28 @@ holding = interruptible(hold_lock)
 
 
 class Latch(threading.Event):
-    """An event that is set only once. Use it if the application's main thread waits for it.
+    """An event that cannot be cleared. Use it if the application's main thread waits for it.
 
     An interrupt in `Event.wait` can leave the event's own lock locked, and `set` then blocks forever.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._gate = threading.Lock()
+        self._is_set, self._gate = False, threading.Lock()
         self._gate.acquire()
-        self._unreleased = [self._gate]  # Only one caller can pop it.
 
     def is_set(self) -> bool:
         """Whether `set` was called."""
-        return not self._unreleased
+        return self._is_set
 
     def set(self) -> None:
         """End all waits. This never blocks, so a signal handler may call it."""
-        with suppress(IndexError):
-            self._unreleased.pop().release()
+        self._is_set = True
+        with suppress(RuntimeError):  # The gate is already open.
+            self._gate.release()
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait for up to `timeout` seconds, and return whether the latch is set."""
-        if self.is_set():
-            return True
-        with holding(self._gate, -1 if timeout is None else max(timeout, 0)):
-            return self.is_set()
+        if not self._is_set and self._gate.acquire(timeout=-1 if timeout is None else max(timeout, 0)):
+            self.set()  # Wake the next waiter.
+        return self._is_set
