@@ -378,6 +378,20 @@ async def test_a_pause_waits_for_the_intent_of_a_login_that_can_become_the_owner
         connection.execute(*new_intent().psycopg())
         async with open_cell(access, "acme") as cell:
             assert f"session {connection.info.backend_pid} " in str(await fences.drain(cell))
+    execute(access, "INSERT INTO fences (tenant, state) VALUES ('acme', 'deleting')")
+    with pytest.raises(errors.ObjectInUse):
+        application.insert(new_intent())
+
+
+def test_a_command_of_the_owner_copies_intents_after_its_login_has_expired(access: Access):
+    new_tenant(access)
+    with new_application(access) as temporary:
+        execute(access, f'GRANT postseal_owner TO "{temporary.login}"')
+        with temporary.connect() as connection:
+            connection.execute("SET ROLE postseal_owner")
+            execute(access, f'REVOKE postseal_owner FROM "{temporary.login}"')
+            connection.execute(*new_intent().psycopg())
+    assert execute(access, "SELECT FROM intents") == 1
 
 
 def test_former_logins_reach_no_other_cluster(access: Access, application: Application, target: Access, archive: Path):

@@ -188,7 +188,7 @@ async def delete_tenant(
 # A transaction that has written to `intents` counts if it belongs to a present or former login of this tenant.
 # A session keeps the number of its role, even if the role is renamed or dropped, or loses its membership.
 #
-# The owner's other transactions, such as backups, do not count. Another role's transaction also counts in these cases:
+# Apart from that, the owner's transactions never count. A transaction of any other role counts in three cases:
 # * It belongs to the service. It need not have written yet, because its snapshot may hide the fence.
 # * It belongs to a login of this tenant. That login may have been allowed too late for TOUCH_LOGINS.
 # * It has written to `intents`, and neither table knows its role. An administrator may have deleted the row by hand.

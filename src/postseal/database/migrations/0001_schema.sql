@@ -753,16 +753,23 @@ CREATE POLICY intents_to_see ON intents FOR SELECT TO {prefix}_admin USING (true
 CREATE POLICY intents_to_cancel ON intents FOR DELETE TO {prefix}_admin USING (true);
 
 -- Policies do not apply to a login with BYPASSRLS, or inside a SECURITY DEFINER function of the owner or a superuser.
--- The trigger makes the same check there. The owner's own sessions stay exempt, because they restore and move tenants.
+-- The trigger makes the same check there. In the function, `current_user` is the owner role.
 CREATE FUNCTION check_intent() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER SET search_path = postseal, pg_temp AS $$
 BEGIN
-    PERFORM may_enqueue(NEW.tenant, NEW.project);
+    -- A restore and a move use SET ROLE. Their login may be dropped while they run.
+    IF current_setting('role') = current_user THEN
+        RETURN NEW;
+    END IF;
+    IF NOT pg_has_role(session_user, current_user, 'MEMBER')
+       OR EXISTS (SELECT FROM enqueue_logins WHERE login = session_user) THEN
+        PERFORM may_enqueue(NEW.tenant, NEW.project);
+    END IF;
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION check_intent FROM PUBLIC;
 CREATE TRIGGER intents_without_policy BEFORE INSERT ON intents FOR EACH ROW
-    WHEN (NOT row_security_active('intents'::regclass) AND NOT pg_has_role(session_user, '{prefix}_owner', 'MEMBER'))
+    WHEN (NOT row_security_active('intents'::regclass))
     EXECUTE FUNCTION check_intent();
 
 
