@@ -6,6 +6,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import DEFAULT, Mock, patch
 
 import pytest
@@ -157,6 +158,34 @@ def test_a_settlement_that_outlasts_a_time_limit_ends_only_one_run(
     with pytest.raises(KeyboardInterrupt):
         opened(home).receive(print)
     assert not (home / "settlements").exists()
+
+
+@pytest.mark.parametrize("is_exit_immediate", [False, True])
+@pytest.mark.parametrize(("patience_s", "is_saved"), [(3_600, True), (0, False)])
+@pytest.mark.usefixtures("late_results")
+def test_a_stop_during_a_settlement_saves_it_unless_it_hangs(
+    plane: Plane, home: Path, opened: Opened, *, patience_s: float, is_saved: bool, is_exit_immediate: bool
+):
+    """Regression: the finished command lost an attempt, and the next one waited for the end of its lease."""
+    post = claims.Claims.post
+
+    def stop_at_settlement(self: claims.Claims, path: str, *arguments: Any, **options: Any) -> object:
+        if path != settlements.SETTLE_PATH:
+            return post(self, path, *arguments, **options)
+        if is_exit_immediate:
+            run._workers.receiver.release_unstarted()
+            assert (home / "settlements").exists() == is_saved
+        raise KeyboardInterrupt
+
+    plane.deliver("sensor", 2)
+    with (
+        Device(home) as run,
+        patch.object(settlements, "HANGING_S", patience_s),
+        patch.object(claims.Claims, "post", stop_at_settlement),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        run.receive(print)
+    assert opened(home).receive(print).handled == is_saved
 
 
 @pytest.mark.usefixtures("unordered", "shared_claim", "late_results")

@@ -204,8 +204,8 @@ class Receiver:
         with suppress(KeyError):
             while True:
                 releases.append(call.unstarted.popitem()[1].make_settlement("release"))
-        # Outside a handler, do not save: a settlement may be hanging, and would block the next run too.
-        if call.thread_id is not None and (releases or call.threads or self.is_handling):
+        is_blocked_by_settlement = self._settlements.may_hang and not (releases or call.threads or self.is_handling)
+        if call.thread_id is not None and not is_blocked_by_settlement:
             self._settlements.save(*releases)
 
     def release_missing(self, *, is_call_abandoned: bool) -> None:
@@ -281,7 +281,7 @@ class Receiver:
                 self._follow_threads()
             finally:
                 call.thread_id = None
-                if not is_interrupted:  # Do not save a settlement that may be hanging: it would block the next run too.
+                if not (is_interrupted and self._settlements.may_hang):
                     self._settlements.save()
             if is_interrupted or (in_threads and stop.is_set()):
                 call.has_tried_release = True

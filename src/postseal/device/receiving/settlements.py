@@ -7,6 +7,7 @@ A file passes the unconfirmed settlements to the next receiver. If that file is 
 """
 
 import hashlib
+import math
 import os
 import threading
 from collections.abc import Iterable, Mapping
@@ -27,6 +28,7 @@ from postseal.private_files import open_private
 SETTLE_PATH: Final = "/v1/deliveries/settle"
 MAX_SETTLEMENTS: Final = 100
 CLAIM_DELAY_S: Final = 15.0  # A claim that a gateway throttles may reach the service this late.
+HANGING_S: Final = 2.0  # After this long, a request may be what has used up the time limit of a run.
 GIVEN_UP_ADVICE: Final = (
     "The service repeats or settles the command after its lease, up to an hour later."
     " An operator can end that wait with `postseal delivery send-now`."
@@ -60,6 +62,12 @@ class Settlements:
         self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The project that failed last comes last.
         self.connections: dict[str, HttpClient] = {}  # The requests of `send_on_own_connection`, by project.
         self.spare, self._spare_lock = HttpClient(http.session), threading.Lock()  # Saves a handshake per command.
+        self._hanging_from_s = math.inf
+
+    @property
+    def may_hang(self) -> bool:
+        """Whether an unconfirmed settlement is slow, or comes from an earlier run. It could block the next run too."""
+        return uptime_s() >= self._hanging_from_s
 
     def add(self, settlements: Iterable[Settlement]) -> None:
         """Keep these settlements until the service confirms them."""
@@ -91,6 +99,7 @@ class Settlements:
             if content.startswith(digest):
                 succeeded_s, saved = msgspec.msgpack.decode(body, type=tuple[float, list[Settlement]])
                 known, now_s = [item for own in self.unconfirmed.values() for _, item in own], uptime_s()
+                self._hanging_from_s = -math.inf
                 # The times can lie far ahead after a restart of the machine.
                 self._claims.succeeded_s = max(self._claims.succeeded_s, min(succeeded_s, now_s))
                 self.add(
@@ -109,7 +118,7 @@ class Settlements:
     def send(self, project: str, http: HttpClient) -> None:
         """Send the project's settlements. A lost request is repeated in smaller parts. Raises Unreachable."""
         left = self.unconfirmed[project]
-        count = len(left)
+        count, self._hanging_from_s = len(left), min(self._hanging_from_s, uptime_s() + HANGING_S)
         try:
             while left:
                 items = [item for _, item in left[:count]]
@@ -137,6 +146,8 @@ class Settlements:
             del self.unconfirmed[project]
             if left:
                 self.unconfirmed[project] = left
+            elif not self.unconfirmed:
+                self._hanging_from_s = math.inf
 
     def send_on_own_connection(self, project: str, *, is_retry: bool) -> None:
         """Send on a connection that no other request waits for."""
