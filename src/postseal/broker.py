@@ -45,8 +45,8 @@ def check_url(url: str) -> None:
         if has_one_scheme and not any(re.search(r"[,\s]", each.hostname or "") for each in servers):
             return
     raise ValueError(
-        "write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT, and percent-encode the password."
-        " In a list, start every URL with the same scheme"
+        "write the NATS URL as nats://HOST:PORT or tls://HOST:PORT. A login goes before the host, as in any URL,"
+        " with a percent-encoded password. In a list, start every URL with the same scheme"
     )
 
 

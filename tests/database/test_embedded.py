@@ -28,6 +28,7 @@ from postseal.database.data_dir import Home, default_home, open_home
 from postseal.database.migrate import check_durability
 from postseal.database.postmaster import (
     BUFFERS_VARIABLE,
+    KILLED_ADVICE,
     SETTINGS,
     account_for,
     last_error,
@@ -339,8 +340,8 @@ def test_a_start_on_a_full_disk_has_a_remedy():
 def test_last_error_skips_rejected_connections():
     log = "x LOG: a\nx PANIC: disk\nx FATAL:  the database system is starting up\nx LOG: down\n"
     assert last_error(log) == "x PANIC: disk"
-    assert last_error("only this\n\n") == "only this"
-    assert last_error("") == "no output"
+    assert last_error("only this\n\n") == f"only this. {KILLED_ADVICE}"
+    assert last_error("") == f"no output. {KILLED_ADVICE}"
 
 
 def test_last_error_names_a_failed_fork():

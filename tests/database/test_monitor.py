@@ -17,6 +17,7 @@ import pytest
 import structlog
 from faults import WAIT_SECONDS, Load, Log, kill_postmaster, loaded_service, short_steps, small_disk
 from holders import next_line, own_folder, query, start
+from psycopg import pq
 from structlog.testing import capture_logs
 
 from disks import build_sync_shim, in_own_namespace, mounted
@@ -194,6 +195,15 @@ def test_a_frozen_server_is_reported_while_a_start_waits(home: Path, monkeypatch
         monkeypatch.setattr(embedded, "UNRESPONSIVE_SECONDS", 0)
         embedded._ensure_running(Home(home), structlog.get_logger())
     assert [(line["event"], line["log_level"]) for line in logs[:2]] == [(SILENT, "error"), (STUCK, "error")]
+
+
+def test_a_slow_start_is_reported_once(home: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(embedded, "REPORT_WAIT_SECONDS", 0)
+    refusals = [pq.Ping.REJECT] * 5
+    monkeypatch.setattr(embedded, "ping", lambda home: refusals.pop() if refusals else postmaster.ping(home))
+    with capture_logs() as logs:
+        embedded.start_or_join(home, log=structlog.get_logger()).release()
+    assert ["crash recovery" in line["advice"] for line in logs if line["event"] == SILENT] == [True]
 
 
 def test_a_stop_that_needs_force_is_reported(home: Path):

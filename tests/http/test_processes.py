@@ -162,6 +162,17 @@ async def test_a_child_may_wait_for_the_database_until_it_freezes_or_its_time_en
 
 
 @pytest.mark.anyio
+async def test_a_child_that_is_killed_during_the_first_start_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the error referred to earlier errors, but there were none."""
+    monkeypatch.setattr(supervisor, "CHILD_PROGRAM", "import signal; signal.raise_signal(signal.SIGKILL)")
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(Settings(), listener, 1)
+        parent._metrics_folder = str(tmp_path)
+        with pytest.raises(StartupError, match="ended by signal 9"):
+            await parent._run(Mock())
+
+
+@pytest.mark.anyio
 async def test_a_stopping_supervisor_frees_both_ports():
     """After a quick restart, the new service ran without its console."""
     with bind("127.0.0.1", 0) as listener, bind("127.0.0.1", 0) as console:

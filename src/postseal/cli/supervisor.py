@@ -209,7 +209,7 @@ class Supervisor:
                 if all(await self._gather(map(start_and_watch, range(self._count)))):
                     ready()
                 elif not self._stopping.is_set():
-                    advice = self._advise_on_space() or "See the errors above."
+                    advice = self._advise_on_space() or await self._explain_failed_start()
                     raise StartupError(f"A server process failed to start. {advice}")
                 await self._gather(watchers)
             finally:
@@ -268,6 +268,14 @@ class Supervisor:
                     await self._start(number)
                 except OSError as error:
                     _log.error("cannot start server process, retrying", error=error.strerror)
+
+    async def _explain_failed_start(self) -> str:
+        """A child that a signal has ended prints no error. The children that have started are stopped first."""
+        self._stop()
+        status = min(await asyncio.gather(*(child.wait() for child in self._children.values())))
+        if status >= 0:
+            return "See the errors above."
+        return f"It was ended by signal {-status}. Check the free memory and `dmesg`, then start postseal again."
 
     def _advise_on_space(self) -> str | None:
         """A child cannot report that its metrics files have no room, because it dies of SIGBUS."""

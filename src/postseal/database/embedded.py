@@ -257,7 +257,7 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
     with home.lock_file("server") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # waits only for another process's `server_lives`
         pid = start_postmaster(home, binaries, lock)
-    began = time.monotonic()
+    began, is_reported = time.monotonic(), False
     try:
         while (answer := ping(home)) != pq.Ping.OK:
             if not server_lives(home):
@@ -268,6 +268,9 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
                     raise StartupError(f"{problem}. {SPACE_ADVICE}")
                 raise StartupError(f"{problem}. {RECOVERY_ADVICE}" if is_recovery else problem)
             limit = RECOVERY_SECONDS if answer == pq.Ping.REJECT else START_SECONDS
+            if not is_reported and time.monotonic() - began >= REPORT_WAIT_SECONDS:
+                is_reported, advice = True, "PostgreSQL is still starting. Its crash recovery can take minutes."
+                log.error("embedded_database_is_silent", log_file=str(home.log_file), advice=advice)
             if time.monotonic() - began > limit:
                 raise StartupError(f"PostgreSQL is not ready after {limit} s. See {home.log_file}.")
             exit_if_signalled()

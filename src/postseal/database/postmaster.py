@@ -42,6 +42,7 @@ PING_SECONDS = 2.0
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
 FORK_ADVICE = "Free some memory, or raise the limit on processes: `ulimit -u` or TasksMax"
+KILLED_ADVICE = "If PostgreSQL was killed, check the free memory and `dmesg`, then try again"
 SPACE_ADVICE = (
     "The disk of the data directory is full. Free some space (`df -h`) or inodes (`df -i`), "
     "but delete no file of the database."
@@ -435,7 +436,7 @@ def last_error(output: str) -> str:
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     errors = [line for line in lines if re.search(r"(FATAL|PANIC|error):(?! +the database system is )", line)]
     failed_forks = [f"{line}. {FORK_ADVICE}" for line in lines if "could not fork" in line]  # Their level is only LOG.
-    line = (errors or failed_forks or lines or ["no output"])[-1]
+    line = (errors or failed_forks or [f"{(lines or ['no output'])[-1]}. {KILLED_ADVICE}"])[-1]
     # A full disk causes further errors, which do not name it.
     return f"{line}. {SPACE_ADVICE}" if any(map(is_disk_full, lines)) else line
 
