@@ -272,10 +272,10 @@ class Supervisor:
     async def _explain_failed_start(self) -> str:
         """A child that a signal has ended prints no error. The children that have started are stopped first."""
         self._stop()
-        status = min(await asyncio.gather(*(child.wait() for child in self._children.values())))
-        if status >= 0:
+        statuses = await asyncio.gather(*(child.wait() for child in self._children.values()))
+        if max(statuses) > 0 or not (number := -min(statuses)):
             return "See the errors above."
-        return f"It was ended by signal {-status}. Check the free memory and `dmesg`, then start postseal again."
+        return f"It was ended by signal {number}. If no error above says why, check the free memory and `dmesg`."
 
     def _advise_on_space(self) -> str | None:
         """A child cannot report that its metrics files have no room, because it dies of SIGBUS."""
