@@ -19,6 +19,7 @@ from fleet import issue
 from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable
 from postseal.consumer import feed as feed_module
 from postseal.device import Device
+from postseal.device.interrupts import Latch
 from postseal.device.network.http import Backoff
 from until import WAIT_LIMIT_S, until_async
 
@@ -421,3 +422,16 @@ def test_an_interrupt_at_any_step_of_a_pause_lets_the_feed_close():
             assert step > 0
             return
     pytest.fail("the pause has too many steps")
+
+
+def test_a_waiter_that_is_interrupted_as_it_wakes_passes_the_wake_up_on():
+    def wake_then_interrupt(timeout: float) -> None:
+        latch.set()
+        gate.acquire(timeout=timeout)
+        raise KeyboardInterrupt
+
+    gate = (latch := Latch())._gate
+    latch._gate = Mock(acquire=wake_then_interrupt, release=gate.release)
+    with pytest.raises(KeyboardInterrupt):
+        latch.wait(WAIT_LIMIT_S)
+    assert not gate.locked()

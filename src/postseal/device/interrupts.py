@@ -89,6 +89,10 @@ class Latch(threading.Event):
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait for up to `timeout` seconds, and return whether the latch is set."""
-        if not self._is_set and self._gate.acquire(timeout=-1 if timeout is None else max(timeout, 0)):
-            self.set()  # Wake the next waiter.
+        try:
+            if not self._is_set:
+                self._gate.acquire(timeout=-1 if timeout is None else max(timeout, 0))
+        finally:
+            if self._is_set:
+                self.set()  # Wake the next waiter, also after an interrupt.
         return self._is_set

@@ -66,7 +66,7 @@ class Settlements:
 
     @property
     def may_hang(self) -> bool:
-        """Whether an unconfirmed settlement is slow, or comes from an earlier run. It could block the next run too."""
+        """Whether settlements have been unconfirmed for a while, or since an earlier run. They could block the next."""
         return uptime_s() >= self._hanging_from_s
 
     def add(self, settlements: Iterable[Settlement]) -> None:
