@@ -1,11 +1,12 @@
 """A settlement that fails is repeated before the next claim, also by another process."""
 
 import shutil
+import sys
 import threading
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from types import SimpleNamespace
+from types import FrameType, SimpleNamespace
 from typing import Any
 from unittest.mock import DEFAULT, Mock, patch
 
@@ -16,7 +17,7 @@ from plane import Opened, Plane, set_url
 from postseal.device import Command, Device, Unreachable, background
 from postseal.device.identity import read_identity
 from postseal.device.network import http
-from postseal.device.receiving import claims, dispatch, receive, settlements
+from postseal.device.receiving import claims, dispatch, receive, results, settlements, watcher
 from postseal.device.storage.locks import IdentityChanged
 from postseal.device.system import uptime_s
 from until import WAIT_LIMIT_S
@@ -205,7 +206,8 @@ def test_a_stop_during_a_command_costs_the_other_commands_of_the_claim_no_attemp
         device.receive(print)
         plane.make_due()
     select = "SELECT attempt, attempt_limit FROM settlements WHERE tenant = %s ORDER BY sequence"
-    assert plane.query(select) == [(1, 8), (2, 8), (2, 9)]
+    is_released = (stop, step) == (KeyboardInterrupt, "fingerprint")  # A signal is not the command's fault.
+    assert plane.query(select) == [(1, 8), (2, 8 + is_released), (2, 9)]
 
 
 def test_a_claim_does_not_overtake_the_retry_of_a_settlement(
@@ -245,3 +247,69 @@ def test_a_throttled_settlement_says_that_it_delays_later_commands(plane: Plane,
         device.receive(print)
     [condition] = device.status().conditions
     assert condition.advice.startswith("The project's later commands may have to wait. ")
+
+
+def receive_until(device: Device, handler: Callable[[Command], object], function: Callable[..., object]) -> None:
+    """Receive, and interrupt the first call of `function` after the handler."""
+
+    def interrupt(frame: FrameType, event: str, _argument: object) -> None:
+        if event == "call" and frame.f_code is function.__code__:
+            raise KeyboardInterrupt
+
+    def handle(command: Command) -> object:
+        sys.setprofile(interrupt)  # Python removes a profiler that raises.
+        return handler(command)
+
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            device.receive(handle)
+    finally:
+        sys.setprofile(None)
+
+
+@pytest.mark.usefixtures("late_results")
+@pytest.mark.parametrize(
+    "step",
+    [
+        results.Results.store,
+        results._insert,
+        dispatch.Failures.clear,
+        watcher.Watcher.clear_crash,
+        receive.Receiver._decide,
+        dispatch.Handling.take,
+    ],
+)
+def test_a_stop_after_a_handler_keeps_its_result_and_its_attempt(
+    plane: Plane, home: Path, opened: Opened, step: Callable[..., object]
+):
+    """Regression: the command lost an attempt or ran again, and the next one waited for the end of its lease."""
+    plane.deliver("sensor", 2)
+    ran = list[Command]()
+    with Device(home) as run:
+        receive_until(run, ran.append, step)
+    assert (device := opened(home)).receive(ran.append) == dispatch.ReceiveReport(handled=1)
+    assert [command.sequence for command in ran] == [1, 2]
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,), (1,)]
+    results_sent = [each["data"] for each in plane.retained("sensor").values()]
+    assert [(each["command"], each["status"]) for each in results_sent] == [(each.id, "succeeded") for each in ran]
+    assert device.status().conditions == []
+
+
+def test_a_stop_after_a_failed_handler_settles_the_failure(plane: Plane, home: Path):
+    plane.deliver("sensor")
+    with Device(home) as run:
+        receive_until(run, Mock(side_effect=ValueError), dispatch.Failures.report)
+    assert b"retry" in (home / "settlements").read_bytes()
+
+
+def test_an_immediate_exit_after_a_stored_result_saves_its_settlement(plane: Plane, home: Path):
+    plane.deliver("sensor")
+    saved = list[bytes]()
+
+    def exit_now(*_: object) -> None:
+        run._workers.receiver.release_unstarted()
+        saved.append((home / "settlements").read_bytes())
+
+    with Device(home) as run, patch.object(dispatch.Failures, "clear", exit_now):
+        run.receive(print)
+    assert b"delivered" in saved[0]

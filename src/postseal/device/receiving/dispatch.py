@@ -88,10 +88,12 @@ class Handling:
 
     handler: Handlers | None = None
     report: ReceiveReport = field(default_factory=ReceiveReport)
-    has_ended_in_handler: bool = False  # An exception such as SystemExit has left a handler, and ends the call.
+    has_ended_in_handler: bool = False  # An exception such as SystemExit ends the call in or just after a handler.
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
     # The leases without a verdict or a handler. Only the thread that removes a lease may start or release it.
     unstarted: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])
+    # The verdicts that `dispatch` is about to return. A signal can end the call before it does.
+    verdicts: dict[UUID, str] = field(default_factory=dict[UUID, str])
     # Guards the waiting results. It is reentrant, because a signal handler takes it in `Receiver.prepare_exit`.
     # The lambda looks up the class late, because gevent may replace it after this import.
     lock: threading.RLock = field(default_factory=lambda: threading.RLock())  # noqa: PLW0108
@@ -166,26 +168,35 @@ class Dispatcher:
         # The disk may have failed during the long poll. The verification may have waited for the key set.
         if handler is None or not self._is_writable(call) or lease.is_late or not call.take(lease):
             return "release"
+        result = None
         try:
-            result = Result(command.sequence, identity, digest, run_handler(handler, command))
-        except HandlerNotStarted:
+            try:
+                result = Result(command.sequence, identity, digest, run_handler(handler, command))
+            except HandlerNotStarted:
+                raise
+            except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
+                return self._defer(call, delivery, command, error)
+            verdict = self._record(call, delivery, result)
+        except BaseException as error:
+            call.has_ended_in_handler = not isinstance(error, Exception)
+            if result and delivery.delivery not in call.verdicts:  # The outbox may be what the signal has interrupted.
+                self._record(call, delivery, result, skips_outbox=True)
             raise
-        except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
-            log.exception("command %s failed and may be retried", command.id)
-            if isinstance(error, HomeUnusable | HandlerUnusable):
-                self.failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
-            else:
-                problem = f"the application's handler fails ({_name_cause(error)})"
-                advice = "Unless the command has ended since, the service retries it. See the application's log."
-                self.failures.report(delivery, "handler_failed", problem, advice)
-            report.deferred += 1
-            return "retry"
-        except BaseException:
-            call.has_ended_in_handler = True
-            raise
-        verdict = self._record(call, delivery, result)
         report.rejected += result.is_rejected
         report.handled += not result.is_rejected
+        return verdict
+
+    def _defer(self, call: Handling, delivery: Delivery, command: Command, error: Exception) -> str:
+        """Report a handler's failure, and return the verdict."""
+        verdict = call.verdicts[delivery.delivery] = "retry"
+        log.error("command %s failed and may be retried", command.id, exc_info=error)
+        if isinstance(error, HomeUnusable | HandlerUnusable):
+            self.failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
+        else:
+            problem = f"the application's handler fails ({_name_cause(error)})"
+            advice = "Unless the command has ended since, the service retries it. See the application's log."
+            self.failures.report(delivery, "handler_failed", problem, advice)
+        call.report.deferred += 1
         return verdict
 
     def _refuse(self, delivery: Delivery, refused: Refused, report: ReceiveReport) -> str:
@@ -211,12 +222,14 @@ class Dispatcher:
         report.rejected += 1
         return "invalid"
 
-    def _record(self, call: Handling, delivery: Delivery, result: Result) -> str:
+    def _record(self, call: Handling, delivery: Delivery, result: Result, *, skips_outbox: bool = False) -> str:
         """Store a result and return its verdict. If the disk does not record the result, the verdict is `retry`."""
         with holding(call.lock):
-            is_stored = self._results.store(result)
+            is_stored = self._results.store(result, skips_outbox=skips_outbox)
+            verdict = ("reject" if result.is_rejected else "delivered") if is_stored else "retry"
+            call.verdicts[delivery.delivery] = verdict
         self.failures.clear(delivery)
-        return ("reject" if result.is_rejected else "delivered") if is_stored else "retry"
+        return verdict
 
     def _retry_rejected(self, command: Command) -> dict[str, int]:
         return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}

@@ -200,13 +200,13 @@ class Receiver:
 
     def release_unstarted(self) -> None:
         """Before an immediate exit, save the verdicts so far, and a release for each command that waits."""
-        call, releases = self._call, list[Settlement]()
+        call, further = self._call, [lease.make_settlement(verdict) for lease, verdict in self._list_finished()]
         with suppress(KeyError):
             while True:
-                releases.append(call.unstarted.popitem()[1].make_settlement("release"))
-        is_blocked_by_settlement = self._settlements.may_hang and not (releases or call.threads or self.is_handling)
+                further.append(call.unstarted.popitem()[1].make_settlement("release"))
+        is_blocked_by_settlement = self._settlements.may_hang and not (further or call.threads or self.is_handling)
         if call.thread_id is not None and not is_blocked_by_settlement:
-            self._settlements.save(*releases)
+            self._settlements.save(*further)
 
     def release_missing(self, *, is_call_abandoned: bool) -> None:
         """After a stop, try to release the commands that were claimed but have not arrived.
@@ -683,8 +683,8 @@ class Receiver:
         else:
             try:
                 handle_all(leases)
-            except BaseException:
-                self._settlements.save()  # The next call or process sends them.
+            except BaseException as error:
+                self._save_verdicts(error)
                 raise
         if not self._call.has_threads:
             self._settle({delivery.project for delivery in claim.items})
@@ -695,7 +695,23 @@ class Receiver:
         for lease in leases:
             self._call.take(lease)
             self._call.undecided.pop(lease.delivery.delivery, None)
+            self._call.verdicts.pop(lease.delivery.delivery, None)
         return settlements
+
+    def _save_verdicts(self, error: BaseException) -> None:
+        """Leave the verdicts to the next call or process, after `error` has ended a call without threads."""
+        for lease, verdict in self._list_finished():
+            self._decide([lease], verdict)
+            self._call.has_ended_in_handler = True
+            self._watcher.clear_crash(lease.delivery, is_ordered=lease.delivery.ordered)
+        if is_interruption(error):  # Any other error may be due to the command, and must use up its attempts.
+            self._decide([*self._call.unstarted.values()], "release")
+        self._settlements.save()
+
+    def _list_finished(self) -> list[tuple[Lease, str]]:
+        """Return the leases whose verdict is known, but has not reached `_decide`."""
+        verdicts, undecided = self._call.verdicts.copy(), self._call.undecided.copy()
+        return [(lease, verdicts[delivery]) for delivery, lease in undecided.items() if delivery in verdicts]
 
     def _wait_for_thread(self, project: str) -> None:
         """Wait for the only thread. Once the handlers have been slow, switch to threads for the rest of the call."""

@@ -291,8 +291,11 @@ class Results:
         self._owner, self._projects = identity, len(self._outbox.streams())
         self.store()
 
-    def store(self, *new: Result) -> bool:
-        """Put the waiting and the new results into the outbox if possible. Return whether the disk records them all."""
+    def store(self, *new: Result, skips_outbox: bool = False) -> bool:
+        """Put the waiting and the new results into the outbox if possible. Return whether the disk records them all.
+
+        With `skips_outbox`, the results go into the file, which needs no lock of the outbox.
+        """
         content, is_readable = b"", False
         with suppress(ResultsUnreadable):  # The new results must not wait for the file.
             content, is_readable = _read(self._home)
@@ -307,7 +310,7 @@ class Results:
         results += [msgspec.structs.replace(each, tenant=tenant) for each in new if each.event_identity not in known]
         left, is_recorded = results.copy(), True
         try:
-            for result in results:
+            for result in () if skips_outbox else results:
                 self._outbox.write_result(result.event, partial(_insert, result))
                 del left[0]
                 self._on_stored()

@@ -70,10 +70,11 @@ class Settlements:
         return uptime_s() >= self._hanging_from_s
 
     def add(self, settlements: Iterable[Settlement]) -> None:
-        """Keep these settlements until the service confirms them."""
-        for settlement in settlements:
-            project = str(settlement[1]["project"])
-            self.unconfirmed[project] = [*self.unconfirmed.get(project, ()), settlement][-MAX_SETTLEMENTS:]
+        """Keep these settlements until the service confirms them. The first verdict on a lease counts."""
+        for ends_s, item in settlements:
+            own = self.unconfirmed.get(project := str(item["project"]), [])
+            if all(known | {"verdict": item["verdict"]} != item for _, known in own):
+                self.unconfirmed[project] = [*own, (ends_s, item)][-MAX_SETTLEMENTS:]
 
     def save(self, *further: Settlement) -> None:
         """Try to leave the unconfirmed settlements to the next receiver. The caller holds the `receiving` lock.
@@ -98,13 +99,10 @@ class Settlements:
             self._home.settlements.unlink()  # A time limit could otherwise end every run at a settlement that hangs.
             if content.startswith(digest):
                 succeeded_s, saved = msgspec.msgpack.decode(body, type=tuple[float, list[Settlement]])
-                known, now_s = [item for own in self.unconfirmed.values() for _, item in own], uptime_s()
-                self._hanging_from_s = -math.inf
+                self._hanging_from_s, now_s = -math.inf, uptime_s()
                 # The times can lie far ahead after a restart of the machine.
                 self._claims.succeeded_s = max(self._claims.succeeded_s, min(succeeded_s, now_s))
-                self.add(
-                    (min(ends_s, now_s + self._claims.lease_s), item) for ends_s, item in saved if item not in known
-                )
+                self.add((min(ends_s, now_s + self._claims.lease_s), item) for ends_s, item in saved)
 
     def _hash(self, body: bytes) -> bytes:
         """Hash the body with its owner, so that neither a damaged file nor another device's file matches."""
