@@ -15,7 +15,7 @@ import psycopg
 import pytest
 from running import DEADLINE_S, Lines, children_of, is_open, lives, on, started
 
-from family import cpu_s
+from family import cpu_s, stat_of
 from fleet import Device, as_owner, enrol, stored
 from own_server import own_server
 from ports import free_port
@@ -284,6 +284,30 @@ def test_a_hung_child_exits_when_the_supervisor_is_gone() -> None:
             assert child.wait(DEADLINE_S) == 143
         finally:
             child.kill()
+
+
+FREEZES_IN_IMPORT = """
+import os, signal
+from postseal import cli
+cli.import_module = lambda _: (os.kill(os.getpid(), signal.SIGSTOP), os._exit(0))
+cli.child_main()
+"""
+
+
+def test_a_child_that_freezes_during_its_imports_resumes_when_the_supervisor_is_killed(access: Access) -> None:
+    """Regression: the child kept the port forever."""
+    code = f"from postseal.cli import main, supervisor; supervisor.CHILD_PROGRAM = {FREEZES_IN_IMPORT!r}; main()"
+    command, children = [sys.executable, "-c", code, "serve", "--port", "0", "--processes", "2"], list[int]()
+    with subprocess.Popen(command, env=os.environ | on(access)) as service:
+        try:
+            until(lambda: [stat_of(child)[0] for child in children_of(service)] == ["T", "T"])
+            children += children_of(service)
+            service.kill()
+            until(lambda: not any(map(lives, children)))
+        finally:
+            for child in filter(lives, children or children_of(service)):
+                os.kill(child, signal.SIGKILL)
+            service.kill()
 
 
 def test_killed_child_is_replaced_without_loss_or_duplicates(access: Access) -> None:

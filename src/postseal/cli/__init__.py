@@ -19,6 +19,7 @@ from typing import Any, TextIO
 from postseal import stdio
 from postseal.sensitive import mask_secrets
 
+PR_SET_PDEATHSIG = 1  # Selects the signal that Linux sends to a process when its parent dies.
 ON_DEVICE = {
     "init": "Enrol this machine with a one-time code or a fleet code.",
     "send": "Store an event in the outbox.",
@@ -124,6 +125,10 @@ def _dispatch(words: list[str]) -> None:
 
 def child_main() -> None:
     """Run a child process of `postseal serve`."""
+    if sys.platform == "linux":  # If the supervisor is killed, a frozen child must resume and release the port.
+        import ctypes  # noqa: PLC0415 - other commands start faster without it
+
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGCONT))
     with _loading():
         supervisor = import_module("postseal.cli.supervisor")
     supervisor.run_child()

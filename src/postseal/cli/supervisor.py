@@ -7,11 +7,9 @@ the database's latest timeline. The supervisor passes it to each new child, so t
 """
 
 import asyncio
-import ctypes
 import os
 import select
 import shutil
-import signal
 import socket
 import sys
 import tempfile
@@ -66,7 +64,6 @@ KILL_DELAY_S = 2.0  # Time for a child to log its own shutdown timeout and exit,
 METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
 METRICS_BYTES = 1 << 19  # The room for one child's metrics files.
-PR_SET_PDEATHSIG = 1  # Selects the signal that Linux sends to a process when its parent dies.
 CHILD_PROGRAM = "from postseal.cli import child_main; child_main()"
 
 T = TypeVar("T")
@@ -270,7 +267,7 @@ class Supervisor:
                     _log.error("cannot start server process, retrying", error=error.strerror)
 
     async def _explain_failed_start(self) -> str:
-        """A child that a signal has ended prints no error. The children that have started are stopped first."""
+        """Stop all children, and return advice on the failure. A child that a signal has ended prints no error."""
         self._stop()
         statuses = await asyncio.gather(*(child.wait() for child in self._children.values()))
         if max(statuses) > 0 or not (number := -min(statuses)):
@@ -365,7 +362,7 @@ def _send_heartbeat(line: bytes) -> None:
 def _attend_to_supervisor(timeout_s: float, opened: threading.Event) -> None:
     """In a thread, send heartbeats until the database is `opened`, and end this child if it outlives the supervisor.
 
-    A child that is stopped or hangs when the supervisor is killed would otherwise keep the port.
+    A child that hangs when the supervisor is killed would otherwise keep the port.
     """
 
     def attend() -> None:
@@ -376,8 +373,6 @@ def _attend_to_supervisor(timeout_s: float, opened: threading.Event) -> None:
         time.sleep(timeout_s + 2 * KILL_DELAY_S)  # A living supervisor acts first, because it logs the timeout.
         os._exit(FORCED_EXIT_CODE)
 
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGCONT))
     threading.Thread(target=attend, name="shutdown-deadline", daemon=True).start()
 
 
