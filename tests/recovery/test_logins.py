@@ -369,6 +369,21 @@ async def test_a_snapshot_from_before_a_pause_cannot_insert_an_intent(access: Ac
 
 
 @pytest.mark.anyio
+async def test_a_login_that_is_allowed_during_a_pause_cannot_import_an_earlier_snapshot(access: Access):
+    await asyncio.to_thread(new_tenant, access)
+    with new_application(access) as late, psycopg.connect(access.owner) as exporter, late.connect() as importer:
+        async with open_cell(access, "acme") as cell:
+            async with cell.transaction():
+                await fences.set_fence(cell, "os:ada", fences.Fence("deleting", None, None))
+                await asyncio.to_thread(late.allow)
+                [(snapshot,)] = exporter.execute("SELECT pg_export_snapshot()")
+            assert await fences.drain(cell) is None
+        importer.execute(f"SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT '{snapshot}'")
+        with pytest.raises(errors.SerializationFailure):
+            importer.execute(*new_intent().psycopg())
+
+
+@pytest.mark.anyio
 async def test_a_pause_waits_for_the_intent_of_a_login_that_can_become_the_owner(
     access: Access, application: Application, monkeypatch: pytest.MonkeyPatch
 ):

@@ -55,7 +55,9 @@ ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move,
     since = CASE WHEN fences.state = excluded.state THEN fences.since ELSE excluded.since END
 """
 # A snapshot that hides the fence shows an outdated row after this update, so `may_enqueue` refuses its intents.
-TOUCH_LOGINS: LiteralString = "UPDATE enqueue_logins SET projects = projects WHERE tenant = %(tenant)s"
+TOUCH_LOGINS: LiteralString = """
+UPDATE enqueue_logins SET projects = projects WHERE tenant = %(tenant)s AND tenant IN (SELECT tenant FROM fences)
+"""
 DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
 # Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.
 END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
@@ -190,7 +192,7 @@ async def delete_tenant(
 #
 # Apart from that, the owner's transactions never count. A transaction of any other role counts in three cases:
 # * It belongs to the service. It need not have written yet, because its snapshot may hide the fence.
-# * It belongs to a login of this tenant. That login may have been allowed too late for TOUCH_LOGINS.
+# * It belongs to a login of this tenant. This is a second guard, besides TOUCH_LOGINS.
 # * It has written to `intents`, and neither table knows its role. An administrator may have deleted the row by hand.
 OPEN_TRANSACTIONS: LiteralString = """
 WITH logins AS (
@@ -212,6 +214,7 @@ WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = cur
       END
 """
 # A prepared transaction can write nothing more, so it counts only if it has written to our schema.
+# It counts for every tenant, because PostgreSQL records only its last role, which SET ROLE can change.
 PREPARED_TRANSACTIONS: LiteralString = """
 WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted)
 SELECT p.transaction::text, format('the prepared transaction %%L of %%s', p.gid, p.owner)
@@ -225,6 +228,7 @@ WHERE p.database = current_database()
 
 async def drain(source: Cell) -> str | None:
     """Wait for the open transactions, as CREATE INDEX CONCURRENTLY does. Describes one that outlasts DRAIN_S."""
+    await source.query(TOUCH_LOGINS)  # A login may have been allowed just before the fence was committed.
     give_up_s, roles = time.monotonic() + DRAIN_S, [f"{source.prefix}_{part}" for part in Part]
     for query in (OPEN_TRANSACTIONS, PREPARED_TRANSACTIONS):
         older = {transaction for transaction, _ in await source.query(query, service_roles=roles)}
