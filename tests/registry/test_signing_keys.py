@@ -1,8 +1,10 @@
 """The signing key lifecycle and the version of the key set."""
 
 import asyncio
+import errno
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from effects import blockers, execute, new_public_key, scalar, trail
@@ -251,3 +253,10 @@ async def test_an_operator_credential_cannot_change_signing_keys(operator: Opera
     ):
         with pytest.raises(Refused, match="direct access"):
             await generate(remote, request)
+
+
+@pytest.mark.parametrize(("number", "advice"), [(errno.ENOSPC, "`df -i`"), (errno.EACCES, "`signing_keys_dir`")])
+async def test_a_key_that_cannot_be_written_gets_advice_on_the_cause(operator: Operator, number: int, advice: str):
+    failing = patch.object(signing_keys, "write_key", side_effect=OSError(number, "failed"))
+    with failing, pytest.raises(AdminError, match=advice):
+        await signing_keys.create_signing_keys(operator, Request())

@@ -11,6 +11,7 @@ which must be regular files and private to the service's user. A deleted key can
 """
 
 import asyncio
+import errno
 import os
 import time
 from collections.abc import Callable, Container, Generator, Iterable
@@ -345,7 +346,9 @@ def _new_key_file(operator: Operator, activated: str = "") -> Generator[tuple[by
     try:
         file = write_key(folder, operator.tenant, seed)
     except OSError as error:
-        why = f"cannot write a key to {folder / operator.tenant}: {error.strerror}. Check `signing_keys_dir`"
+        is_full = error.errno == errno.ENOSPC
+        advice = "Free some space (`df -h`) or inodes (`df -i`)" if is_full else "Check `signing_keys_dir`"
+        why = f"cannot write a key to {folder / operator.tenant}: {error.strerror}. {advice}"
         raise AdminError(Reason.CONFLICT, why) from None
     check = (
         f"repeat the command only if `postseal key list {operator.tenant} --signing` does "
