@@ -135,6 +135,13 @@ def test_a_failed_sign_out_says_that_the_session_remains(site: ConsoleSite, monk
     assert "may still be signed in" in visitor.post("/sign-out").text
 
 
+def test_a_link_that_fails_in_an_outage_says_how_to_retry(site: ConsoleSite, monkeypatch: pytest.MonkeyPatch):
+    """The page has neither the link's token nor a button that would send it again."""
+    failing = Mock(side_effect=Unavailable("an outage"))
+    monkeypatch.setattr("postseal.console.sessions.Sessions.start_with_link", failing)
+    assert "open the link again" in Visitor(site.url).post("/sign-in", secret=site.link()).text
+
+
 def test_a_failed_sign_in_keeps_the_chosen_rights(site: ConsoleSite):
     """Regression: the second attempt started a session that could write and see payloads."""
     visitor, checked = Visitor(site.url), r'name="(\w+)" checked'

@@ -367,6 +367,36 @@ def test_a_form_keeps_its_input_after_the_session_has_ended(page: Page, tenant: 
     page.wait_for_selector("#secret")
 
 
+def test_a_form_keeps_its_input_after_a_sign_in_to_another_tenant(
+    page: Page, site: ConsoleSite, tenant: Tenant, sample: Tenant
+):
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Disable")
+    [cookie], other = page.context.cookies(), site.sign_in(site.link(sample.name))
+    page.context.add_cookies([cookie | {"value": other.cookie.partition("=")[2]}])
+    try:
+        dialog.get_by_role("button").click()
+        expect(dialog.locator("form").get_by_text("Your session has ended")).to_be_visible()
+    finally:
+        page.context.add_cookies([cookie])
+
+
+def test_a_dialog_says_that_its_request_is_still_waiting(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Disable")
+    page.evaluate("""() => {
+        const [realFetch, realTimer] = [fetch, setTimeout];
+        setTimeout = (callback) => realTimer(callback, 0);
+        fetch = (...request) => new Promise((resolve) => { window.respond = () => resolve(realFetch(...request)); });
+        window.restore = () => { [fetch, setTimeout] = [realFetch, realTimer]; };
+    }""")
+    dialog.get_by_role("button").click()
+    expect(dialog.get_by_text("has not responded yet")).to_be_visible()
+    page.evaluate("restore(); respond()")
+    expect(dialog).to_be_hidden()
+    assert tenant.changes() == ["destination.disable"]
+
+
 def test_a_tab_shows_the_login_of_a_newer_session(page: Page, site: ConsoleSite, tenant: Tenant):
     """Regression: the tab kept the earlier account's name, but acted as the new account."""
     page.goto(tenant.base + "events")

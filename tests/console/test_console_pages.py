@@ -374,6 +374,18 @@ def test_an_export_says_where_it_continues(site: ConsoleSite, sample: Tenant, mo
     )
 
 
+def test_the_name_of_an_export_says_if_it_is_partial(
+    site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    def name(query: str = "") -> str:
+        return visitor.get(f"{sample.base}audit/export?outcome=any{query}").headers["Content-Disposition"].split('"')[1]
+
+    visitor = site.sign_in()
+    assert (name(), name("&before=1")) == ("audit.jsonl", "audit-partial.jsonl")
+    monkeypatch.setattr(audit, "EXPORT_PAGE_ROWS", 1)
+    assert name() == "audit-partial.jsonl"
+
+
 def test_an_export_ends_at_its_size_limit(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(audit, "EXPORT_PAGE_ROWS", 1)
     monkeypatch.setattr(audit, "EXPORT_BYTES", 1)

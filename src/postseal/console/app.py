@@ -146,6 +146,8 @@ class Console:
         is_sign_in = request.scope["path"] == "/sign-in"
         page = _error_page("sign_in.html" if is_sign_in else "error.html", error)
         page.variables |= variables
+        if request.caller and not (visit or is_sign_in):  # Tells the script whether another tab has signed in.
+            page.variables["csrf"] = csrf_token(_cookie(request))
         if page.reason is Reason.UNAUTHENTICATED and not is_sign_in:
             address = f"{quote(request.scope['path'])}?{quote(request.scope['query_string'], safe='%&=+')}"
             return redirect(f"/sign-in#{address.removesuffix('?')}")
@@ -232,7 +234,9 @@ class Console:
                     request.caller, secret, write="read_only" not in form, read_payloads="payloads" in form
                 )
         except (Refused, Unavailable) as error:
-            return await self._refuse(request, error, submitted=list(form))  # The checkboxes keep their state.
+            may_reopen_link = LINK_PREFIX in form.get("secret", "") and isinstance(error, Unavailable | RateLimited)
+            # With `submitted`, the checkboxes keep their state.
+            return await self._refuse(request, error, submitted=list(form), may_reopen_link=may_reopen_link)
         if replaced := _cookie(request):  # The browser forgets this cookie, so its user could never sign out.
             with suppress(Unavailable):
                 await self._sessions.end(replaced)

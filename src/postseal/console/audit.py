@@ -52,7 +52,7 @@ async def log_page(visit: Visit, query: EventQuery) -> Page:
 
 async def export(visit: Visit, query: EventQuery) -> Response:
     """Download matching audit events as JSON lines, newest first. If more remain, the last line links to them."""
-    query, body = _of_tenant(query, EXPORT_PAGE_ROWS), b""
+    query, body, is_continued = _of_tenant(query, EXPORT_PAGE_ROWS), b"", query.before is not None
     encode = msgspec.json.Encoder().encode_lines
     for _ in range(EXPORT_PAGES):
         page = await visit.run(list_events, query)
@@ -62,7 +62,8 @@ async def export(visit: Visit, query: EventQuery) -> Response:
             break
     if query.before is not None:
         body += encode([{"next": visit.here(before=query.before)}])
-    download = (b"content-disposition", b'attachment; filename="audit.jsonl"')
+    name = b"audit-partial" if is_continued or query.before is not None else b"audit"
+    download = (b"content-disposition", b'attachment; filename="%b.jsonl"' % name)
     return from_content(body, "application/x-ndjson", download, *NO_STORE, *HEADERS)
 
 

@@ -2,8 +2,10 @@
 
 const REFRESH_MS = 3000;
 const REFRESH_TIMEOUT_MS = 20000;
+const SLOW_MS = 10000;
 const TOAST_MS = 6000;
 const NO_RESPONSE = "The service did not respond, or a proxy refused the request.";
+const STILL_WAITING = "The service has not responded yet. This page keeps waiting.";
 const SIGNED_OUT = "Your session has ended. Copy your input, reload the page, and check the state.";
 
 const $ = (selector, root = document) => root.querySelector(selector);
@@ -22,7 +24,7 @@ function mayLeave() {
 
 // Whether the session has ended, or another tab has signed in.
 function hasOtherSession(page) {
-  const [own, current] = [document, page].map((root) => $(".account [name=csrf]", root)?.value);
+  const [own, current] = [document, page].map((root) => $(".account [name=csrf], #session", root)?.value);
   return Boolean($("#secret", page) || (current && current !== own));
 }
 
@@ -39,8 +41,11 @@ function toast(text) {
 }
 
 // Returns the response's panel, SIGNED_OUT, or null if the service did not respond.
-async function loadPanel(url, options) {
+// A slow request is not aborted, because its response may have a secret that is shown only once.
+async function loadPanel(url, onSlow, options) {
+  const timer = setTimeout(onSlow, SLOW_MS);
   const page = await load(url, options).catch(() => null);
+  clearTimeout(timer);
   return page && (hasOtherSession(page) ? SIGNED_OUT : $(".panel", page));
 }
 
@@ -62,18 +67,20 @@ function showsOtherPanel(origin) {
 }
 
 async function openDialog(link) {
-  const panel = await loadPanel(link.href);
+  const panel = await loadPanel(link.href, () => toast(STILL_WAITING));
   if (!showsOtherPanel(link)) showPanel(panel);
 }
 
 async function submitDialog(form) {
   hasChanged = true;
   $("[data-retry]", form).hidden = true;
-  const panel = await loadPanel(form.getAttribute("action"), {
+  const onSlow = () => ($("[data-waiting]", form).textContent = STILL_WAITING);
+  const panel = await loadPanel(form.getAttribute("action"), onSlow, {
     method: "POST",
     headers: { "Content-Type": "application/x-www-form-urlencoded" }, // The default has a charset, which is refused.
     body: new URLSearchParams(new FormData(form)),
   });
+  $("[data-waiting]", form).textContent = "";
   if (panel === SIGNED_OUT && form.isConnected) {
     $("[data-retry] strong", form).textContent = SIGNED_OUT;
     $("[data-retry] p", form).remove();
