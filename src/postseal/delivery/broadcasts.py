@@ -50,7 +50,7 @@ DeviceList = Annotated[list[Id], Meta(min_length=1, max_length=MAX_LISTED)]
 class AcceptedBroadcast(Result):
     """A stored broadcast and its number of devices. `new` is false if an earlier request created it.
 
-    `unknown` has up to 20 listed names without a pull destination in the project. They count in `devices`.
+    `unknown` has up to 20 listed names that are retired or have no pull destination. They count in `devices`.
     """
 
     broadcast: str
@@ -82,7 +82,7 @@ WITH listed AS MATERIALIZED (
         SELECT d.stream, d.mode, d.disabled_reason FROM destinations d
         WHERE d.tenant = %(tenant)s AND d.project = %(project)s AND d.destination BETWEEN w.name AND w.name
         ORDER BY d.destination LIMIT 1
-    ) AS d ON d.mode = 'pull' AND d.disabled_reason IS DISTINCT FROM 'deleted'
+    ) AS d ON d.mode = 'pull' AND coalesce(d.disabled_reason, '') NOT IN ('retired', 'deleted')
     UNION ALL
     SELECT destination, stream FROM destinations
     WHERE %(is_for_all)s AND tenant = %(tenant)s AND project = %(project)s AND mode = 'pull'
@@ -313,7 +313,7 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         operator.charge_copies,
     )
     if accepted.unknown:
-        operator.warnings.add(f"unknown devices get no command, including {', '.join(accepted.unknown)}")
+        operator.warnings.add(f"unknown or retired devices get no command, including {', '.join(accepted.unknown)}")
     if not accepted.new:
         shown = await operator.transact(
             lambda step: describe(step.connection, tenant, request.project, accepted.broadcast, operator.charge)

@@ -637,11 +637,11 @@ async def test_a_smaller_payload_limit_does_not_discard_an_accepted_broadcast(
 
 
 @pytest.mark.usefixtures("devices")
-async def test_a_deleted_destination_is_unknown_at_once(outbox: Outbox, access: Access):
+@pytest.mark.parametrize("reason", ["deleted", "retired"])
+async def test_a_deleted_or_retired_destination_is_unknown_at_once(outbox: Outbox, access: Access, reason: str):
     with as_owner(access) as owner:
-        owner.execute(
-            "UPDATE destinations SET disabled_at = now(), disabled_reason = 'deleted' WHERE destination = 'a'"
-        )
+        disable = "UPDATE destinations SET disabled_at = now(), disabled_reason = %s WHERE destination = 'a'"
+        owner.execute(disable, [reason])
     assert (await send(outbox, "key", ["a", "b"])).unknown == ["a"]
 
 
