@@ -230,8 +230,9 @@ def verify_database(
         say(f"{report.archive_parts} archive parts were not read. Name their location with --archive.")
     for part in report.unrecorded_parts:
         say(
-            f"The database has no record of the archive part {part}. It is forged, or comes from an interrupted "
-            "run, from a copy of this installation, or from before a restore or failover. Do not rely on its rows. "
+            f"The database has no record of the archive part {part}. A run leaves such a part if it is "
+            "interrupted, or meets a new legal hold or a lock. The part may also be forged, or come from a copy of "
+            "this installation, or from before a restore or failover. Do not rely on its rows. "
             "Keep the part if the database has lost its events. Otherwise run `postseal archive`, and verify the live "
             "database while no run is active. You can delete the part if it is still reported."
         )

@@ -9,6 +9,7 @@ import json
 import math
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -174,12 +175,14 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
     )
     if not rows:
         raise AdminError(Reason.CONFLICT, f"the tenant has {MAX_KINDS} kinds: remove one with `postseal kind remove`")
-    query, total_bytes = "SELECT schema FROM kinds WHERE tenant = %s", 0
-    async for (schema,) in await operator.connection.execute(query, [operator.tenant]):
+    query, sizes = "SELECT kind, schema FROM kinds WHERE tenant = %s", Counter[str]()
+    async for kind, schema in await operator.connection.execute(query, [operator.tenant]):
         await pause_if_busy(operator.tenant)
-        total_bytes += estimate_bytes(schema)
-    if total_bytes > MAX_TENANT_BYTES:
-        raise AdminError(Reason.CONFLICT, "the tenant's kinds would need too much memory: remove or simplify one")
+        sizes[kind] = estimate_bytes(schema)
+    if sizes.total() > MAX_TENANT_BYTES:
+        largest = ", ".join(kind for kind, _ in sizes.most_common(3))
+        advice = f"remove one, or give one fewer patterns or members. The largest are {largest}"
+        raise AdminError(Reason.CONFLICT, f"the tenant's kinds would need too much memory: {advice}")
     await operator.audit("kind.put", kind=name, schemaSha256=hashlib.sha256(text.encode()).hexdigest())
     return rows[0]
 
