@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from postseal.database import clock
 from postseal.database.timestamps import LATEST
-from postseal.database.transaction import SET_PLANS, Connection
+from postseal.database.transaction import PLAN_EACH_TIME, SET_PLANS, Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry import devices
 from postseal.registry.fields import DeviceFilter, DeviceId, Keyid, Limit, Request, Result, doc, milliseconds
@@ -232,7 +232,7 @@ async def list_keys(operator: Operator, request: KeysQuery) -> DeviceKeyList:
     """List devices' keys with their state and last use."""
     connection, tenant = operator.connection, operator.tenant
     # A generic plan cannot use the optional filters as bounds of its index scan.
-    await connection.execute(f"SELECT {SET_PLANS}, set_config('plan_cache_mode', 'force_custom_plan', true)")
+    await connection.execute(f"SELECT {SET_PLANS}, {PLAN_EACH_TIME}")
     if request.device:
         await devices.require_visible(operator, request.device)
     projects = None if operator.projects is None else sorted(operator.projects)

@@ -29,6 +29,7 @@ from psycopg import AsyncCursor
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
+from postseal.database.transaction import PLAN_EACH_TIME
 from postseal.errors import (
     PARTLY_DONE,
     AdminError,
@@ -274,6 +275,7 @@ class Operator:
             operator.audited = []
             began_s = time.monotonic()
             try:
+                await connection.execute(f"SELECT {PLAN_EACH_TIME}")
                 result = await step(operator, *args, **kwargs)
                 await operator.lock_credential()
                 return result

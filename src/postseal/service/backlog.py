@@ -9,7 +9,7 @@ from typing import Any, LiteralString
 from psycopg.rows import dict_row
 
 from postseal.database.pool import OPTIONAL, Database
-from postseal.database.transaction import SET_PLANS, Connection
+from postseal.database.transaction import PLAN_EACH_TIME, SET_PLANS, Connection
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.queue import HEAD
 from postseal.delivery.relay import IS_BLOCKING
@@ -218,7 +218,7 @@ async def read_dead(connection: Connection) -> Gauges:
 
 
 async def _read(connection: Connection, statement: LiteralString, *, is_indexed: bool = False, **limits: int) -> Gauges:
-    await connection.execute(f"{LIMIT_TIME}, {SET_PLANS}" if is_indexed else LIMIT_TIME)
+    await connection.execute(f"{LIMIT_TIME}, {SET_PLANS if is_indexed else PLAN_EACH_TIME}")
     [row] = await (await connection.cursor(row_factory=dict_row).execute(statement, limits)).fetchall()
     return row
 

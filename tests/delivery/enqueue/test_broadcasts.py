@@ -652,3 +652,33 @@ async def test_a_count_does_not_scan_the_broadcasts_for_each_destination(outbox:
     with as_owner(access) as owner:
         plan = "\n".join(line for (line,) in owner.execute("EXPLAIN ANALYZE " + pending.COUNT, values))
     assert re.findall(r" on broadcasts b .* loops=(\d+)", plan) == ["1"]
+
+
+@pytest.mark.new_database
+async def test_a_count_keeps_no_plan_from_when_the_queue_was_empty(access: Access):
+    """Regression: after a large broadcast, the cached plan read the whole queue for each device, and timed out."""
+    new_destination(access, "a", mode="pull")
+    fill = "INSERT INTO broadcast_queue SELECT tenant, stream, generate_series(1, 10) FROM destinations"
+    rows_read = "SELECT seq_tup_read FROM pg_stat_xact_user_tables WHERE relname = 'broadcast_queue'"
+
+    async def count(operator: Operator) -> tuple[int, int]:
+        [(before,)] = await (await operator.connection.execute(rows_read)).fetchall()
+        counted = await pending.count_pending(operator, pending.PendingDeliveries(PROJECT))
+        [(after,)] = await (await operator.connection.execute(rows_read)).fetchall()
+        return counted.count, after - before
+
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE broadcast_queue SET (autovacuum_enabled = false)")
+        owner.execute(
+            "INSERT INTO destinations (tenant, project, destination, mode, max_pending)"
+            " SELECT tenant, project, 'd' || generate_series(2, 500), mode, 1 FROM destinations"
+        )
+        owner.execute("VACUUM ANALYZE destinations, broadcast_queue")
+        async with Database(access.of(Part.ADMIN), prepare=True, size=1) as admin:
+            operator = Operator(admin, Settings(), "owner-1", TENANT)
+            for _ in range(10):
+                await operator.transact(count)
+            owner.execute(fill)
+            counted, read = await operator.transact(count)
+    assert counted == 5_000
+    assert read <= counted
