@@ -11,13 +11,14 @@ from typing import Any
 from unittest.mock import DEFAULT, Mock, patch
 
 import pytest
-from hostile import answer, between, listening
+from hostile import answer, between, forward, listening
 from plane import Opened, Plane, set_url
 
 from postseal.device import Command, Device, Unreachable, background
 from postseal.device.identity import read_identity
 from postseal.device.network import http
 from postseal.device.receiving import claims, dispatch, receive, results, settlements, watcher
+from postseal.device.sending.outbox import Outbox
 from postseal.device.storage.locks import IdentityChanged
 from postseal.device.system import uptime_s
 from until import WAIT_LIMIT_S
@@ -295,6 +296,50 @@ def test_a_stop_after_a_handler_keeps_its_result_and_its_attempt(
     assert device.status().conditions == []
 
 
+@pytest.mark.parametrize(
+    "step", [results._insert, dispatch.Failures.clear, watcher._remove_marker, watcher.Watcher.clear_crash]
+)
+@pytest.mark.parametrize("failure", [ValueError, SystemExit])
+def test_a_stop_after_a_successful_retry_leaves_no_condition(
+    plane: Plane, home: Path, opened: Opened, step: Callable[..., object], failure: type[BaseException]
+):
+    plane.deliver("sensor")
+    with Device(home) as run:
+        with suppress(SystemExit):
+            run.receive(Mock(side_effect=failure))
+        assert run.status().conditions
+        plane.make_due()
+        receive_until(run, print, step)
+    (device := opened(home)).receive(print)
+    assert (plane.states("sensor"), device.status().conditions) == (["delivered"], [])
+
+
+def test_a_stop_before_a_handler_blames_neither_the_handler_nor_the_network(plane: Plane, device: Device):
+    plane.deliver("sensor")
+    for _ in range(2):
+        with patch.object(dispatch, "fingerprint", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+            device.receive(print)
+        with patch.object(claims.Claims, "claim", return_value=None):
+            device.receive(print)  # Only sends the release.
+        plane.make_due()
+        assert device.status().conditions == []
+
+
+def test_a_stop_does_not_wait_for_the_outbox_a_second_time(plane: Plane, device: Device):
+    plane.deliver("sensor")
+    blocked = Mock(side_effect=KeyboardInterrupt)
+    with patch.object(Outbox, "write_result", blocked), pytest.raises(KeyboardInterrupt):
+        device.receive(print)
+    assert blocked.call_count == 1
+
+
+def test_the_first_verdict_on_a_lease_counts(device: Device):
+    """After a signal, the receiver can decide a lease again."""
+    kept, lease = device._workers.receiver._settlements, {"project": "apollo", "sequence": 1, "attempt": 1}
+    kept.add((0.0, {**lease, "verdict": verdict}) for verdict in ("delivered", "release"))
+    assert kept.unconfirmed.pop("apollo") == [(0.0, {**lease, "verdict": "delivered"})]
+
+
 def test_a_stop_after_a_failed_handler_settles_the_failure(plane: Plane, home: Path):
     plane.deliver("sensor")
     with Device(home) as run:
@@ -313,3 +358,28 @@ def test_an_immediate_exit_after_a_stored_result_saves_its_settlement(plane: Pla
     with Device(home) as run, patch.object(dispatch.Failures, "clear", exit_now):
         run.receive(print)
     assert b"delivered" in saved[0]
+
+
+@pytest.mark.parametrize("runs", [1, 3])
+def test_the_next_run_releases_a_claim_that_an_outage_has_lost(plane: Plane, home: Path, opened: Opened, runs: int):
+    """Regression: only the process that had ended knew the claim's token, so the command lost an attempt."""
+    plane.deliver("sensor")
+    claims_seen = list[bytes]()
+
+    def fail_after_a_claim(request: bytes) -> bytes | None:
+        if b"/claim" in request and not claims_seen:
+            claims_seen.append(forward(plane.url, request))
+        return b"" if claims_seen else None
+
+    with listening(between(plane.url, fail_after_a_claim)) as port:
+        for _ in range(runs):
+            with Device(home) as run:
+                set_url(run, f"http://127.0.0.1:{port}")
+                with pytest.raises(Unreachable):
+                    run.receive(print)
+    set_url(device := opened(home), plane.url)
+    handled = device.receive(print).handled
+    plane.make_due()
+    assert handled + device.receive(print).handled == 1
+    assert plane.query("SELECT attempt, attempt_limit FROM settlements WHERE tenant = %s") == [(2, 9)]
+    assert not (home / "settlements").exists()

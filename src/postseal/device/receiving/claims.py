@@ -17,6 +17,7 @@ A lease that the device never settles costs its command an attempt. These rules 
    delays no other project. If that download breaks or times out at its first try, the claim counts as lost.
 9. A receiver that stops tries to release the commands that it has not received. That also ends its long poll.
 10. If a download of several commands does not get through, the project downloads and settles them one by one.
+11. A process that ends with a lost claim saves its token. The next receiver tries to release that claim's commands.
 
 Only the receiver's main thread claims and renews. Any thread may download. The thread that stops the
 receiver may release.
@@ -72,6 +73,7 @@ STOP_ROUND_TRIPS: Final = 4  # Each wait is longer by this many round trips, bec
 STOP_WAITS: Final = 5  # All releases together get this multiple of STOP_WAIT_S, so that a dead link ends the stop soon.
 SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
 FIRST_SHORT_POLLS_S: Final = 15.0  # The same after a single incident, which may have been a failover.
+MAX_INHERITED: Final = 5  # Saved tokens. The oldest stay, because the later claims of an outage rarely arrive.
 DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
 DELAY_ADVICE: Final = (
     "If this persists, raise the gateway's limits for requests and connections per address, and its read timeout."
@@ -179,6 +181,7 @@ class Claims:
         self.lease_s = 60.0  # The service's lease duration.
         self.poll_ends_s = 0.0  # When the wait of the claim in flight ends, by `uptime_s`.
         self.lost: _SentClaim | None = None
+        self.inherited: list[str] = []  # The tokens of other receivers' lost claims.
         self.downloads: dict[str, Download] = {}  # The unfinished ones, by project.
         self._to_repeat: dict[str, Any] | None = None  # The request of rule 5.
         self._latest: _SentClaim | None = None  # The latest claim that worked.
@@ -194,10 +197,11 @@ class Claims:
 
     def claim(self, selection: Mapping[str, object], wait_s: int) -> Claim | None:
         """Claim with the members in `selection`, such as `skip`. Return None for a repeat or omitted commands."""
+        self._http.session.signing_seed()  # After a stop at the keyring, a release would only prompt the user again.
+        self._release_inherited()
         request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
         if "maxBytes" in selection:
             request["maxBytes"] = selection["maxBytes"]  # For `_shrink_bytes`. A repeat is not limited by it.
-        self._http.session.signing_seed()  # After a stop at the keyring, a release would only prompt the user again.
         try:
             self.poll_ends_s, self.unstarted = started_s + wait_s, _SentClaim(request, started_s)
             if self._to_repeat:
@@ -230,6 +234,7 @@ class Claims:
         finally:
             self.poll_ends_s = 0.0
         self._was_throttled, self.succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
+        self.inherited = []  # The service is back, so a release that has failed may never work.
         if claim.omitted:  # The commands are large, or a repeat has left out a project of the first request.
             self.lost = _SentClaim(request, started_s, is_harmless=True, listing=None if claim.items else claim)
             return None
@@ -279,6 +284,24 @@ class Claims:
             # After a failure, go on: only the response may be late.
             if (project, download.claim.request["token"]) not in unsettled and release(download.claim, only=[project]):
                 self.downloads.pop(project, None)
+
+    def list_lost_tokens(self) -> list[str]:
+        """Return the tokens that the next receiver must know."""
+        own = [lost.request["token"]] if (lost := self.lost) else []
+        return [*self.inherited, *own][:MAX_INHERITED]
+
+    def inherit(self, tokens: list[str]) -> None:
+        """Take over saved tokens. This receiver recovers its own lost claim instead of releasing it."""
+        own = self.lost and self.lost.request["token"]
+        self.inherited = [token for token in dict.fromkeys([*self.inherited, *tokens]) if token != own]
+
+    def _release_inherited(self) -> None:
+        """Release the inherited claims, before a new claim counts their leases as failures."""
+        while self.inherited and not self.stop.is_set():
+            self._describe_claim()  # A release needs a new number.
+            if not self._post_briefly({"token": self.inherited[0], "release": True}, STOP_WAITS * STOP_WAIT_S):
+                return
+            del self.inherited[0]
 
     def _post_briefly(self, request: dict[str, object], max_s: float) -> bool:
         """Send a claim that leases nothing, and supersedes any long poll. Return whether it has worked in time."""

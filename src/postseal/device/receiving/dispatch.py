@@ -88,7 +88,6 @@ class Handling:
 
     handler: Handlers | None = None
     report: ReceiveReport = field(default_factory=ReceiveReport)
-    has_ended_in_handler: bool = False  # An exception such as SystemExit ends the call in or just after a handler.
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
     # The leases without a verdict or a handler. Only the thread that removes a lease may start or release it.
     unstarted: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])
@@ -139,6 +138,13 @@ class Dispatcher:
             self.watcher.clear_crash(delivery, is_ordered=delivery.ordered)
         return verdict
 
+    def clean_up(self, delivery: Delivery, verdict: str) -> None:
+        """Repeat the last steps of `dispatch`, which a signal may have skipped."""
+        self.watcher.end(delivery)
+        self.watcher.clear_crash(delivery, is_ordered=delivery.ordered)
+        if verdict != "retry":
+            self.failures.clear(delivery)
+
     def _handle(self, call: Handling, lease: Lease) -> str:
         delivery, handler, report = lease.delivery, call.handler, call.report
         if delivery.project in self.find_conflicts():
@@ -168,7 +174,11 @@ class Dispatcher:
         # The disk may have failed during the long poll. The verification may have waited for the key set.
         if handler is None or not self._is_writable(call) or lease.is_late or not call.take(lease):
             return "release"
-        result = None
+        return self._run(call, delivery, handler, command, digest)
+
+    def _run(self, call: Handling, delivery: Delivery, handler: Handlers, command: Command, digest: bytes) -> str:
+        """Run the handler and record its result, even if a signal arrives in between. Return the verdict."""
+        identity, result = bytes.fromhex(command.event_identity), None
         try:
             try:
                 result = Result(command.sequence, identity, digest, run_handler(handler, command))
@@ -178,12 +188,15 @@ class Dispatcher:
                 return self._defer(call, delivery, command, error)
             verdict = self._record(call, delivery, result)
         except BaseException as error:
-            call.has_ended_in_handler = not isinstance(error, Exception)
-            if result and delivery.delivery not in call.verdicts:  # The outbox may be what the signal has interrupted.
+            if delivery.delivery in call.verdicts:
+                raise
+            if result:  # The signal may have ended a long wait for the outbox.
                 self._record(call, delivery, result, skips_outbox=True)
+            else:
+                self.watcher.on_handler_exit(delivery, error)
             raise
-        report.rejected += result.is_rejected
-        report.handled += not result.is_rejected
+        call.report.rejected += result.is_rejected
+        call.report.handled += not result.is_rejected
         return verdict
 
     def _defer(self, call: Handling, delivery: Delivery, command: Command, error: Exception) -> str:

@@ -17,6 +17,7 @@ import queue
 import random
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
@@ -92,6 +93,7 @@ class _Call(Handling):
     postponed: set[str] = field(default_factory=set[str])  # Skipped projects: a handler crashed or cannot start.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
     may_claim: bool = True
+    has_ended_locally: bool = False  # An exception has ended the call, and not during a wait for the service.
     has_tried_release: bool = False  # A second try would only delay the stop.
     omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
     undecided: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])  # Like `unstarted`, plus running leases.
@@ -273,7 +275,7 @@ class Receiver:
             self._settle_at_next_address()
         except BaseException as error:
             is_interrupted = is_interruption(error)
-            if is_interrupted and not call.has_ended_in_handler and uptime_s() >= poll_ends_s:
+            if is_interrupted and not call.has_ended_locally and uptime_s() >= poll_ends_s:
                 self.report_interruption("a call was stopped")
             raise
         finally:
@@ -700,10 +702,11 @@ class Receiver:
 
     def _save_verdicts(self, error: BaseException) -> None:
         """Leave the verdicts to the next call or process, after `error` has ended a call without threads."""
+        codes = [frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)]
+        self._call.has_ended_locally = TrustedKeys.verify.__code__ not in codes  # It may wait for the key set.
         for lease, verdict in self._list_finished():
             self._decide([lease], verdict)
-            self._call.has_ended_in_handler = True
-            self._watcher.clear_crash(lease.delivery, is_ordered=lease.delivery.ordered)
+            self._dispatcher.clean_up(lease.delivery, verdict)
         if is_interruption(error):  # Any other error may be due to the command, and must use up its attempts.
             self._decide([*self._call.unstarted.values()], "release")
         self._settlements.save()

@@ -3,7 +3,8 @@
 A settlement counts even after its lease has run out, until a claim takes the command again. Claims therefore leave out
 a project whose unconfirmed settlement is that late, until `Claims.is_hopeless` gives the settlement up.
 Each project has its own requests, because a firewall may drop those of a single project.
-A file passes the unconfirmed settlements to the next receiver. If that file is lost, each command loses one attempt.
+A file passes the unconfirmed settlements and the tokens of lost claims to the next receiver. If that file is lost, each
+command loses one attempt.
 """
 
 import hashlib
@@ -35,6 +36,7 @@ GIVEN_UP_ADVICE: Final = (
 )
 
 Settlement = tuple[float, dict[str, object]]  # The end of the lease, and the item to send.
+_Saved = tuple[float, list[Settlement], list[str]]  # When a claim last worked, the settlements, and the lost tokens.
 
 
 class _Settled(msgspec.Struct, frozen=True):
@@ -81,15 +83,16 @@ class Settlements:
 
         A signal handler calls this, so it must take no lock.
         """
-        if settlements := [each for own in (*self.unconfirmed.copy().values(), further) for each in own]:
-            body = msgspec.msgpack.encode((self._claims.succeeded_s, settlements))  # `is_hopeless` needs that time.
+        settlements = [each for own in (*self.unconfirmed.copy().values(), further) for each in own]
+        if (tokens := self._claims.list_lost_tokens()) or settlements:
+            body = msgspec.msgpack.encode((self._claims.succeeded_s, settlements, tokens))
             with suppress(OSError):
                 if not self._home.is_absent():
                     with os.fdopen(open_private(self._home.settlements, os.O_TRUNC), "wb") as opened:
                         opened.write(self._hash(body) + body)
 
     def resume(self, identity: Identity) -> None:
-        """Take over the saved settlements. Call this after taking the `receiving` lock."""
+        """Take over the saved settlements and lost claims. Call this after taking the `receiving` lock."""
         self._http.session.endpoint()  # Raises IdentityChanged if the settlements in memory are another device's.
         self._owner = f"{identity.tenant} {identity.tenant_created_at_us} {identity.device} ".encode()
         self.connections.clear()  # A forked child inherits these, but not the threads.
@@ -98,8 +101,9 @@ class Settlements:
             digest = self._hash(body := content[hashlib.sha256().digest_size :])
             self._home.settlements.unlink()  # A time limit could otherwise end every run at a settlement that hangs.
             if content.startswith(digest):
-                succeeded_s, saved = msgspec.msgpack.decode(body, type=tuple[float, list[Settlement]])
-                self._hanging_from_s, now_s = -math.inf, uptime_s()
+                succeeded_s, saved, tokens = msgspec.msgpack.decode(body, type=_Saved)
+                self._claims.inherit(tokens)
+                self._hanging_from_s, now_s = -math.inf if saved else self._hanging_from_s, uptime_s()
                 # The times can lie far ahead after a restart of the machine.
                 self._claims.succeeded_s = max(self._claims.succeeded_s, min(succeeded_s, now_s))
                 self.add((min(ends_s, now_s + self._claims.lease_s), item) for ends_s, item in saved)

@@ -14,7 +14,7 @@ import re
 import threading
 import time
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from uuid import UUID
@@ -22,6 +22,7 @@ from uuid import UUID
 import msgspec
 
 from postseal.device import system
+from postseal.device.interrupts import interruptible
 from postseal.device.logs import log
 from postseal.device.storage.conditions import Condition
 from postseal.device.storage.files import read_stamp_age_s, stamp
@@ -84,30 +85,39 @@ class Watcher:
         matches = (CRASH_SUBJECT.fullmatch(each.subject) for each in conditions if each.code == "handler_died")
         self._crashed = {match[0]: match[2] for match in matches if match}
 
-    @contextmanager
+    @interruptible
     def watch(self, attempt: Attempt, lease_s: float) -> Generator[None]:
         """Report a block that outlasts the lease, or that ends the process."""
-        marker = self._home.root / f"handling.{attempt.attempt}.{attempt.delivery.hex}.{attempt.project}"
         has_ended = threading.Event()
         timer = system.start_timer(lease_s, self._report_hang, attempt.project, lease_s, has_ended)
         try:
             self.running.add(attempt.project)
-            stamp(marker, ahead_s=lease_s)
+            stamp(self._locate_marker(attempt), ahead_s=lease_s)
             yield
-        except BaseException as error:
-            if not (isinstance(error, Exception) or (attempt.attempt == 1 and system.is_interruption(error))):
-                problem = f"the application's handler raised {type(error).__name__}"
-                self._report_crash(_describe_crash(attempt, problem))
-            raise
         finally:
-            self._home.show_receiving()
-            if not _remove_marker(marker):
-                self._leftovers.append(marker)
-            self._home.show_activity("receiving")
-            self.running.discard(attempt.project)
-            has_ended.set()
-            timer.cancel()
+            try:
+                self.end(attempt)
+            finally:
+                has_ended.set()
+                timer.cancel()
             timer.join()
+
+    def end(self, attempt: Attempt) -> None:
+        """Record that the handler no longer runs. Call this again if a signal may have interrupted `watch`."""
+        self._home.show_receiving()
+        if not _remove_marker(marker := self._locate_marker(attempt)):
+            self._leftovers.append(marker)
+        self._home.show_activity("receiving")
+        self.running.discard(attempt.project)
+
+    def _locate_marker(self, attempt: Attempt) -> Path:
+        return self._home.root / f"handling.{attempt.attempt}.{attempt.delivery.hex}.{attempt.project}"
+
+    def on_handler_exit(self, attempt: Attempt, error: BaseException) -> None:
+        """Report an exception such as SystemExit as a crash. A signal during the first attempt is a normal stop."""
+        if not (isinstance(error, Exception) or (attempt.attempt == 1 and system.is_interruption(error))):
+            problem = f"the application's handler raised {type(error).__name__}"
+            self._report_crash(_describe_crash(attempt, problem))
 
     def _report_crash(self, crash: Condition) -> None:
         self._conditions.report(crash.subject, crash.code, crash.text, crash.advice, attempt=crash.attempt)
