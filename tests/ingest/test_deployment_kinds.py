@@ -140,7 +140,7 @@ async def test_a_tenants_kinds_have_a_total_size(access: Access, device: Device)
         operator = local_operator(service.admin, device.tenant)
         for number in (*range(6), 0):
             await put_kind(operator, large_kind(f"large.k{number}"))
-        with pytest.raises(AdminError, match=r"memory.* The largest are large\.k"):
+        with pytest.raises(AdminError, match=r"memory.* The largest kinds are large\.k"):
             await put_kind(operator, large_kind("large.k6"))
 
 

@@ -71,7 +71,7 @@ class CommandStatus(Struct, frozen=True, rename="camel"):
 
 
 class Broadcast(Struct, frozen=True, rename="camel"):
-    """A command that was accepted for a number of devices. `unknown` has up to 20 names that are not devices."""
+    """A command that was accepted for a number of devices. `unknown` names up to 20 unknown or retired devices."""
 
     broadcast: str
     idempotency_key: str
@@ -230,7 +230,7 @@ class Commands:
         names = [devices] if isinstance(devices, str) else list(devices)
         sent = self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
         if sent.unknown:
-            log.warning("postseal: unknown devices get no command, including %s", ", ".join(sent.unknown))
+            log.warning("postseal: unknown or retired devices get no command, including %s", ", ".join(sent.unknown))
         return sent
 
     def send_all(self, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> Broadcast:

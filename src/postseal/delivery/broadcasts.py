@@ -50,7 +50,8 @@ DeviceList = Annotated[list[Id], Meta(min_length=1, max_length=MAX_LISTED)]
 class AcceptedBroadcast(Result):
     """A stored broadcast and its number of devices. `new` is false if an earlier request created it.
 
-    `unknown` has up to 20 listed names that are retired or have no pull destination. They count in `devices`.
+    `unknown` has up to 20 listed names that have no pull destination in the project, or whose device is retired.
+    They count in `devices`.
     """
 
     broadcast: str

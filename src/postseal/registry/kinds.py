@@ -181,7 +181,7 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
         sizes[kind] = estimate_bytes(schema)
     if sizes.total() > MAX_TENANT_BYTES:
         largest = ", ".join(kind for kind, _ in sizes.most_common(3))
-        advice = f"remove one, or give one fewer patterns or members. The largest are {largest}"
+        advice = f"remove a kind, or reduce its patterns or members. The largest kinds are {largest}"
         raise AdminError(Reason.CONFLICT, f"the tenant's kinds would need too much memory: {advice}")
     await operator.audit("kind.put", kind=name, schemaSha256=hashlib.sha256(text.encode()).hexdigest())
     return rows[0]
