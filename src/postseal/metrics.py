@@ -151,8 +151,8 @@ class Metrics:
                 "failing_destinations", "Destinations with a failed last attempt and pending or dead deliveries"
             ),
             "overdue_s": gauge("overdue_seconds", "Longest wait of a due delivery or webhook"),
-            "dead_letters": gauge("dead_letters", "Dead letters"),
-            "intents": gauge("intents", "Intents and broadcast commands awaiting the outbox relay"),
+            "dead_letters": gauge("dead_letters", "Dead letters, counted up to 10,000"),
+            "intents": gauge("intents", "Intents and broadcast commands awaiting the outbox relay, each up to 10,000"),
             "intent_age_s": gauge("intent_age_seconds", "Age of the oldest intent that is not abandoned"),
             "streams": gauge("streams_read", "Streams scanned for gaps"),
             "streams_with_gaps": gauge("streams_with_gaps", "Streams missing a sequence below their highest"),
@@ -165,7 +165,9 @@ class Metrics:
             "failing_webhooks": gauge("failing_webhooks", "Webhooks that are behind and failing"),
             "tenants_on_hold": gauge("tenants_on_hold", "Tenants under a legal hold"),
             "tenant_pause_s": gauge("tenant_pause_seconds", "Longest pause of a tenant for a move or deletion"),
-            "expired_payloads": gauge("expired_payloads", "Expired payloads awaiting deletion, excluding legal holds"),
+            "expired_payloads": gauge(
+                "expired_payloads", "Expired payloads awaiting deletion, excluding legal holds, counted up to 10,000"
+            ),
             "expired_age_s": gauge("expired_payload_age_seconds", "Longest wait of an expired payload for deletion"),
         }
 
