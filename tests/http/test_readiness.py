@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from dataclasses import replace
@@ -458,6 +458,23 @@ async def test_a_slow_probe_serves_only_the_callers_that_waited_for_it() -> None
     assert probes == 1
     await readiness.require()
     assert probes == 2
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("failure", "cause"), [(None, "cannot connect"), ("too many clients", "no commit")])
+async def test_a_probe_that_a_reconnection_has_delayed_does_not_blame_the_load(
+    monkeypatch: pytest.MonkeyPatch, failure: str | None, cause: str
+) -> None:
+    """A pool that only fails to grow has a connection, so its failure is not the cause."""
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 0.01)
+
+    async def transact(work: Callable[[Any], Awaitable[object]], **_: object) -> None:
+        database.connect_failure = failure
+        await work(SimpleNamespace(execute=lambda _: asyncio.Event().wait()))
+
+    database = Mock(connect_failure="refused", transact=transact)
+    with pytest.raises(Unavailable, match=cause):
+        await status.Readiness([database], SimpleNamespace(), WriteGate(None), lambda: 0).require()
 
 
 @pytest.mark.anyio

@@ -344,6 +344,7 @@ class Readiness:
             unconnected.add(database)
             await database.transact(on_connected, tenant=None, kind=check.__name__)
 
+        failed_before = [each for each in self._databases if each.connect_failure]
         try:
             async with asyncio.timeout(PROBE_DEADLINE_S):
                 await asyncio.gather(*(run(each, _probe_writes) for each in self._databases))
@@ -366,7 +367,8 @@ class Readiness:
         except Unavailable as error:
             return str(error)
         except TimeoutError:
-            if _find_connect_failure(unconnected):
+            has_just_reconnected = any(not each.connect_failure for each in failed_before)
+            if has_just_reconnected or _find_connect_failure(unconnected):
                 return CANNOT_CONNECT
             return f"no commit within {PROBE_DEADLINE_S:g} s: check the database's load, locks, disk and standby"
         except psycopg.Error as error:
