@@ -184,7 +184,7 @@ def log_error(
     event: str, error: BaseException, level: Literal["warning", "error"] = "warning", **context: object
 ) -> None:
     """Log an error as `event`, at most once in LOG_EVERY_S for each cause and context."""
-    fields = context | cause_of(error)
+    fields = cause_of(error) | context
     if _repeated_errors.admit(event=event, **fields):
         getattr(_log, level)(event, **fields)
 

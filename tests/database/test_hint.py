@@ -55,7 +55,7 @@ async def test_a_listener_logs_an_outage_once(monkeypatch: pytest.MonkeyPatch) -
     )
     with capture_logs() as logs, pytest.raises(asyncio.CancelledError):
         await listen(database, pytest.fail)
-    assert [line["event"] for line in logs] == ["listen_failed"]
+    assert [(line["event"], line["why"]) for line in logs] == [("listen_failed", "refused")]
 
 
 async def test_an_applications_login_cannot_hear_hints(access: Access, application_login: str) -> None:

@@ -22,7 +22,7 @@ from postseal.database.access import Access, Reaper, open_access
 from postseal.database.data_dir import Home
 from postseal.database.embedded import Disk
 from postseal.database.migrate import migrate
-from postseal.database.pool import Part, connect
+from postseal.database.pool import Database, Part, connect
 from postseal.private_files import replace_private
 from postseal.recovery.cells import allow_long_work
 from postseal.settings import Settings
@@ -296,6 +296,26 @@ async def test_the_reaper_sends_each_query_as_one_message(access: Access, tmp_pa
             await Reaper(access, LOG).check(connection, 0)
             connection.pgconn.untrace()
     assert set(re.findall(r"\tF\t\d+\t(\w+)", (tmp_path / "trace").read_text())) == {"Query"}
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("prepare", [False, True])
+async def test_a_full_server_does_not_protect_a_frozen_session(
+    access: Access, monkeypatch: pytest.MonkeyPatch, *, prepare: bool
+):
+    """Regression: the reaper needed a new connection, so the locks stayed until a slot was free."""
+    monkeypatch.setattr(module, "FROZEN_AFTER_S", 0)
+    monkeypatch.setattr(module, "connect", Mock(side_effect=psycopg.OperationalError("sorry, too many clients")))
+    async with Database(access.of(Part.INGEST), prepare=prepare):
+        with closing(psycopg.connect(access.of(Part.INGEST))) as client, capture_logs() as logs:
+            client.pgconn.enter_pipeline_mode()
+            client.pgconn.send_query_params(b"SELECT 1", None)
+            client.pgconn.flush()
+            until(lambda: wait_event(access, client) == "active/ClientRead")
+            await asyncio.to_thread(check, Reaper(access, LOG), access, 0)
+            assert [(each["event"], each["backend"]) for each in logs] == [
+                ("database_session_terminated", client.info.backend_pid)
+            ]
 
 
 def test_an_outage_is_not_reported_as_a_frozen_process(access: Access, monkeypatch: pytest.MonkeyPatch):

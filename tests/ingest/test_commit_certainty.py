@@ -303,7 +303,8 @@ async def test_slow_statement_times_out_on_the_server_before_the_client_deadline
             for _ in range(2):  # The repeated error is not logged.
                 require_unavailable(await send(service, device, bodies))
         require_nothing_written(access, device)
-    assert [event["sqlstate"] for event in log if event["event"] == "group_failed"] == ["57014"]
+    [failed] = [event for event in log if event["event"] == "group_failed"]
+    assert (failed["sqlstate"], "timed out" in failed["why"]) == ("57014", True)
     assert await require_retry(access, service, device, bodies) == {Outcome.ACCEPTED}
 
 

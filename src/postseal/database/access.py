@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, LiteralString
 
@@ -412,12 +413,14 @@ class Reaper:
         self._terminated_s = {position: at_s for position, at_s in self._terminated_s.items() if position in waiting}
 
     async def _check_as(self, role: str, now_s: float) -> list[str]:
-        """Run `_terminate_frozen` on a new connection."""
+        """Run `_terminate_frozen` on a new connection. If the server has no free slot, use a pool's connection."""
         conninfo = self._access.of(self._roles[role])
         try:
             async with await connect(conninfo, prepare=False) as connection:
                 return await self._terminate_frozen(connection, now_s)
         except psycopg.OperationalError as error:
+            with suppress(Unavailable):
+                return await Database.transact_in_open_pool(conninfo, partial(self._terminate_frozen, now_s=now_s))
             self._warn_unchecked(role=role, why=explain_connect_error(conninfo, error), advice=CONNECTION_ADVICE)
             return []
 
@@ -439,7 +442,7 @@ class Reaper:
 
 
 async def _fetch(connection: Connection, query: LiteralString, **parameters: object) -> list[tuple[Any, ...]]:
-    """Run a query of the reaper. A connection that prepares statements is the embedded database's own login."""
+    """Run a query of the reaper. A connection that prepares statements already has a safe search path."""
     cursor = connection.cursor()
     if connection.prepare_threshold is None:
         # Send one message. No timeout ends a stall between messages, and the service may not end the owner's sessions.

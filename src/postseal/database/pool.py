@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import cache
 from pathlib import Path
-from typing import Any, LiteralString, Self, TypeVar
+from typing import Any, ClassVar, LiteralString, Self, TypeVar
 from weakref import WeakValueDictionary
 
 import psycopg
@@ -292,6 +292,8 @@ class _Pool(AsyncConnectionPool[Session]):
 class Database:
     """A connection pool. Enter it to open it. Every call is one transaction with a deadline."""
 
+    _open: ClassVar[dict["Database", asyncio.AbstractEventLoop]] = {}
+
     def __init__(self, conninfo: str, *, prepare: bool, size: int = POOL_SIZE) -> None:
         self._shares = Shares(max(1, size // TENANT_SHARES), wait_s=POOL_WAIT_S, total=size)
         self._conninfo = conninfo
@@ -324,12 +326,25 @@ class Database:
     async def __aenter__(self) -> Self:
         await self._pool.open()
         self._following = asyncio.create_task(Session.follow_promotions(self._conninfo))
+        self._open[self] = asyncio.get_running_loop()
         return self
 
     async def __aexit__(self, *error: object) -> None:
+        self._open.pop(self, None)
         if self._following and self._following.cancel():
             await asyncio.wait([self._following], timeout=CLOSE_WAIT_S)
         await self._pool.close(CLOSE_WAIT_S)
+
+    @classmethod
+    async def transact_in_open_pool(cls, conninfo: str, work: Callable[[Connection], Awaitable[T]]) -> T:
+        """From another thread, run `work` in one of this process's pools for `conninfo`. Raises Unavailable."""
+        for database, loop in cls._open.copy().items():
+            if database._conninfo == conninfo and loop.is_running():  # noqa: SLF001 - the same class
+                call = database.transact(work, tenant=None, kind=f"{OPTIONAL}:{_name_of(work)}")
+                with suppress(TimeoutError):  # The loop may stop.
+                    result = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, loop))
+                    return await asyncio.wait_for(result, POOL_WAIT_S)
+        raise Unavailable("no pool has a connection")
 
     async def connect_unpooled(self) -> Connection:
         """Open a connection outside the pool. Raises psycopg.OperationalError."""
@@ -400,9 +415,7 @@ class Database:
             stop_collecting()
 
     def _log_failure(self, error: psycopg.Error, kind: str) -> None:
-        # Without an SQLSTATE the message is from libpq or the pool, and quotes no row.
-        is_from_client = isinstance(error, psycopg.OperationalError) and not error.sqlstate
-        why = first_line(error) if is_from_client or (error.sqlstate or "").startswith(SESSION_ENDED) else None
+        why = explain_failure(error)
         if isinstance(error, PoolTimeout):
             why = self.connect_failure or why
         cause = {"error": type(error).__name__, "sqlstate": error.sqlstate, "why": why}
@@ -482,6 +495,14 @@ class Database:
                 # `reset` hook could check this, but it runs in a task and would delay the next caller.
                 if is_discarded(connection):
                     await connection.close()
+
+
+def explain_failure(error: psycopg.Error) -> str | None:
+    """Return the cause of a timeout or a lost connection. The messages of other errors may quote a row."""
+    is_from_client = isinstance(error, psycopg.OperationalError) and not error.sqlstate
+    if is_from_client or (error.sqlstate or "").startswith(SESSION_ENDED):
+        return first_line(error)
+    return TIMEOUTS.get(error.sqlstate)
 
 
 async def _reconnect_if_needed(pool: AsyncConnectionPool[Any]) -> None:

@@ -12,7 +12,7 @@ from typing import LiteralString
 import psycopg
 from psycopg import sql
 
-from postseal.database.pool import Database
+from postseal.database.pool import Database, explain_failure
 from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, abort, within_deadline
 from postseal.errors import Unavailable
 from postseal.ingest.store import Group
@@ -201,7 +201,9 @@ async def listen(database: Database, on_hint: Callable[[str], None]) -> None:
                     on_hint(notification.payload)
             finally:
                 await abort(connection)
-        except (psycopg.Error, OSError, Unavailable) as error:
+        except psycopg.Error as error:
+            log_error("listen_failed", error, why=explain_failure(error))
+        except (OSError, Unavailable) as error:
             log_error("listen_failed", error)
         await asyncio.sleep(RECONNECT_S)
 

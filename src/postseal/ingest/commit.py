@@ -21,8 +21,8 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.database.clock import boot_time
 from postseal.database.exchange import exchange
-from postseal.database.pool import ADVICE, CANNOT_CONNECT, Failures, describe_error, is_persistent
-from postseal.database.session import SERVER_FULL, NotConnected, first_line
+from postseal.database.pool import ADVICE, CANNOT_CONNECT, Failures, describe_error, explain_failure, is_persistent
+from postseal.database.session import SERVER_FULL, NotConnected
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     NO_STANDBY,
@@ -399,8 +399,8 @@ class CommitConnection:
             self._failures.add(error, None if others else tenant)
             self.faults += is_persistent(error)
         cause = cause_of(error)
-        if isinstance(error, psycopg.OperationalError) and not error.sqlstate:  # libpq's messages quote no row.
-            cause["why"] = first_line(error)
+        if isinstance(error, psycopg.Error):
+            cause["why"] = explain_failure(error)
         if self._log_throttle.admit(**cause):
             _log.warning("group_failed", entries=len(entries), **cause, advice=ADVICE.get(str(cause.get("sqlstate"))))
 
