@@ -360,10 +360,8 @@ def test_an_immediate_exit_after_a_stored_result_saves_its_settlement(plane: Pla
     assert b"delivered" in saved[0]
 
 
-@pytest.mark.parametrize("runs", [1, 3])
-def test_the_next_run_releases_a_claim_that_an_outage_has_lost(plane: Plane, home: Path, opened: Opened, runs: int):
-    """Regression: only the process that had ended knew the claim's token, so the command lost an attempt."""
-    plane.deliver("sensor")
+def lose_a_claim(plane: Plane, home: Path, runs: int = 1, *, is_interrupted: bool = False) -> None:
+    """Let an outage begin just before the response to a claim, and last for several runs."""
     claims_seen = list[bytes]()
 
     def fail_after_a_claim(request: bytes) -> bytes | None:
@@ -371,15 +369,77 @@ def test_the_next_run_releases_a_claim_that_an_outage_has_lost(plane: Plane, hom
             claims_seen.append(forward(plane.url, request))
         return b"" if claims_seen else None
 
-    with listening(between(plane.url, fail_after_a_claim)) as port:
+    def interrupt(self: claims.Claims, *arguments: Any) -> None:
+        with suppress(Unreachable):
+            post_claim(self, *arguments)
+        raise KeyboardInterrupt
+
+    post_claim = claims.Claims._post_claim
+    with (
+        listening(between(plane.url, fail_after_a_claim)) as port,
+        patch.object(claims.Claims, "_post_claim", interrupt if is_interrupted else post_claim),
+    ):
         for _ in range(runs):
             with Device(home) as run:
                 set_url(run, f"http://127.0.0.1:{port}")
-                with pytest.raises(Unreachable):
+                with pytest.raises(KeyboardInterrupt if is_interrupted else Unreachable):
                     run.receive(print)
+
+
+@pytest.mark.parametrize("runs", [1, 3])
+def test_the_next_run_releases_a_claim_that_an_outage_has_lost(plane: Plane, home: Path, opened: Opened, runs: int):
+    """Regression: only the process that had ended knew the claim's token, so the command lost an attempt."""
+    plane.deliver("sensor")
+    lose_a_claim(plane, home, runs)
     set_url(device := opened(home), plane.url)
     handled = device.receive(print).handled
     plane.make_due()
     assert handled + device.receive(print).handled == 1
     assert plane.query("SELECT attempt, attempt_limit FROM settlements WHERE tenant = %s") == [(2, 9)]
     assert not (home / "settlements").exists()
+
+
+@pytest.mark.parametrize("fault", ["first release fails", "signal", "responses lost", "releases blocked"])
+def test_a_lost_claim_outlasts_further_faults(plane: Plane, home: Path, opened: Opened, fault: str):
+    plane.deliver("sensor")
+    lose_a_claim(plane, home, is_interrupted=fault == "signal")
+    releases = list[bytes]()
+
+    def intercept(request: bytes) -> bytes | None:
+        if b'"release"' in request:
+            releases.append(request)
+            if fault == "releases blocked" or (fault == "first release fails" and len(releases) == 1):
+                return b""
+        if fault == "responses lost" and b"/claim" in request:
+            forward(plane.url, request)
+            return b""
+        return None
+
+    ran = list[Command]()
+    with listening(between(plane.url, intercept)) as port:
+        for _ in range(3):
+            plane.make_due()
+            with Device(home) as run, suppress(Unreachable):
+                set_url(run, f"http://127.0.0.1:{port}")
+                run.receive(ran.append)
+    set_url(device := opened(home), plane.url)
+    for _ in range(2):
+        plane.make_due()
+        device.receive(ran.append)
+    [(spare_attempts,)] = plane.query("SELECT attempt_limit - attempt FROM settlements WHERE tenant = %s")
+    assert (len(ran), spare_attempts) == (1, 6 if fault == "releases blocked" else 7)
+
+
+def test_a_stop_during_an_outage_reports_its_lost_claim(plane: Plane, device: Device):
+    """Regression: a short `connected()` block left no trace of the outage in the status."""
+    stop = threading.Event()
+
+    def stop_and_fail(request: bytes) -> bytes | None:
+        if b"/claim" in request:
+            stop.set()
+        return b"" if stop.is_set() else None
+
+    with listening(between(plane.url, stop_and_fail)) as port, suppress(Unreachable):
+        set_url(device, f"http://127.0.0.1:{port}")
+        device._workers.receiver.receive(print, wait_s=0, stop=stop, in_threads=True)
+    assert [each.code for each in device.status().conditions] == ["interrupted"]

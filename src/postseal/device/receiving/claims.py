@@ -73,7 +73,6 @@ STOP_ROUND_TRIPS: Final = 4  # Each wait is longer by this many round trips, bec
 STOP_WAITS: Final = 5  # All releases together get this multiple of STOP_WAIT_S, so that a dead link ends the stop soon.
 SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
 FIRST_SHORT_POLLS_S: Final = 15.0  # The same after a single incident, which may have been a failover.
-MAX_INHERITED: Final = 5  # Saved tokens. The oldest stay, because the later claims of an outage rarely arrive.
 DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
 DELAY_ADVICE: Final = (
     "If this persists, raise the gateway's limits for requests and connections per address, and its read timeout."
@@ -181,7 +180,7 @@ class Claims:
         self.lease_s = 60.0  # The service's lease duration.
         self.poll_ends_s = 0.0  # When the wait of the claim in flight ends, by `uptime_s`.
         self.lost: _SentClaim | None = None
-        self.inherited: list[str] = []  # The tokens of other receivers' lost claims.
+        self.unreleased = set[str]()  # The tokens of claims that an earlier receiver or a stop has left behind.
         self.downloads: dict[str, Download] = {}  # The unfinished ones, by project.
         self._to_repeat: dict[str, Any] | None = None  # The request of rule 5.
         self._latest: _SentClaim | None = None  # The latest claim that worked.
@@ -198,7 +197,7 @@ class Claims:
     def claim(self, selection: Mapping[str, object], wait_s: int) -> Claim | None:
         """Claim with the members in `selection`, such as `skip`. Return None for a repeat or omitted commands."""
         self._http.session.signing_seed()  # After a stop at the keyring, a release would only prompt the user again.
-        self._release_inherited()
+        self._release_earlier()
         request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
         if "maxBytes" in selection:
             request["maxBytes"] = selection["maxBytes"]  # For `_shrink_bytes`. A repeat is not limited by it.
@@ -234,7 +233,6 @@ class Claims:
         finally:
             self.poll_ends_s = 0.0
         self._was_throttled, self.succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
-        self.inherited = []  # The service is back, so a release that has failed may never work.
         if claim.omitted:  # The commands are large, or a repeat has left out a project of the first request.
             self.lost = _SentClaim(request, started_s, is_harmless=True, listing=None if claim.items else claim)
             return None
@@ -278,8 +276,12 @@ class Claims:
             request, left_s = {"token": claim.request["token"], "release": True, **selection}, ends_s - uptime_s()
             return left_s > 0 and self._post_briefly(request, left_s)
 
-        if (lost := self.lost or self.unstarted) and release(lost):
-            self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
+        if lost := self.lost or self.unstarted:
+            if lost is not self.lost:  # The process may exit during the release.
+                self.unreleased.add(lost.request["token"])
+            if release(lost):
+                self.unreleased.discard(lost.request["token"])
+                self.lost = None if self.lost is lost else self.lost  # An abandoned call may have lost another claim.
         for project, download in self.downloads.copy().items():
             # After a failure, go on: only the response may be late.
             if (project, download.claim.request["token"]) not in unsettled and release(download.claim, only=[project]):
@@ -287,21 +289,26 @@ class Claims:
 
     def list_lost_tokens(self) -> list[str]:
         """Return the tokens that the next receiver must know."""
-        own = [lost.request["token"]] if (lost := self.lost) else []
-        return [*self.inherited, *own][:MAX_INHERITED]
+        return [*self.unreleased.copy(), *([lost.request["token"]] if (lost := self.lost) else [])]
 
     def inherit(self, tokens: list[str]) -> None:
         """Take over saved tokens. This receiver recovers its own lost claim instead of releasing it."""
-        own = self.lost and self.lost.request["token"]
-        self.inherited = [token for token in dict.fromkeys([*self.inherited, *tokens]) if token != own]
+        self.unreleased.update(token for token in tokens if not (self.lost and token == self.lost.request["token"]))
 
-    def _release_inherited(self) -> None:
-        """Release the inherited claims, before a new claim counts their leases as failures."""
-        while self.inherited and not self.stop.is_set():
-            self._describe_claim()  # A release needs a new number.
-            if not self._post_briefly({"token": self.inherited[0], "release": True}, STOP_WAITS * STOP_WAIT_S):
-                return
-            del self.inherited[0]
+    def _release_earlier(self) -> None:
+        """Release `unreleased`, before a new claim counts these leases as failures. Raises Unreachable."""
+        for token in self.unreleased.copy():
+            for _ in range(2):  # If only releases fail, give up, so that claims can go on.
+                self._describe_claim()  # A release needs a new number.
+                try:
+                    response = self._post_claim({"token": token}, {"release": True}, 0)
+                    if response.reason != Reason.CLAIM_REPEATED:  # Otherwise a proxy has sent two copies.
+                        response.read(Claim)
+                    break
+                except RequestLost as error:
+                    if self.stop.is_set() or isinstance(error, Throttled) or self._is_service_down(self._http):
+                        raise
+            self.unreleased.discard(token)
 
     def _post_briefly(self, request: dict[str, object], max_s: float) -> bool:
         """Send a claim that leases nothing, and supersedes any long poll. Return whether it has worked in time."""

@@ -283,15 +283,23 @@ class Receiver:
                 self._follow_threads()
             finally:
                 call.thread_id = None
-                if not (is_interrupted and self._settlements.may_hang):
+                if may_save := not (is_interrupted and self._settlements.may_hang):
                     self._settlements.save()
             if is_interrupted or (in_threads and stop.is_set()):
-                call.has_tried_release = True
-                self._claims.release_missing(self._find_unsettled())
+                self._release_after_stop(may_save=may_save)
         for project, error in call.errors.items():
             if f"settling in {project}" not in self._conditions.logged:
                 raise error
         return next(iter(call.errors.values()), None)
+
+    def _release_after_stop(self, *, may_save: bool) -> None:
+        """Release the commands that have not arrived. If that fails, leave them to the next receiver."""
+        self._call.has_tried_release = True
+        self._claims.release_missing(self._find_unsettled())
+        if may_save and self._claims.unreleased:
+            self._settlements.save()
+        if self._claims.lost:  # After a stop, `watch` reports no failure.
+            self.report_interruption("a call was stopped")
 
     def _follow_threads(self) -> None:
         """Claim until all threads have ended. No error may release the lock while a handler runs."""
