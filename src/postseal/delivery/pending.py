@@ -377,7 +377,8 @@ WITH health AS MATERIALIZED (
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 )
 UPDATE destination_health h
-SET resumes = h.resumes + 1, paused_until = CASE WHEN %(keeps_stored_pause)s::boolean THEN h.paused_until END
+SET resumes = h.resumes + 1, sole_worker = 0,
+    paused_until = CASE WHEN %(keeps_stored_pause)s::boolean THEN h.paused_until END
 FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 """.replace("{keys}", LISTED_KEYS)
 

@@ -55,6 +55,21 @@ async def test_the_old_url_does_not_delay_the_new_one(
 
 
 @pytest.mark.parametrize(
+    ("operation", "change"), [(change_destination, MOVE), (send_all_now, PendingDeliveries("apollo"))]
+)
+async def test_a_worker_no_longer_waits_for_a_dead_one_that_sent_alone(
+    access: Access, database: Database, operator: Operator, operation: Any, change: Any
+):
+    make_destination(access, queued=1)
+    sql(access, "UPDATE destination_health SET sole_worker = 7, last_success_at = now()")
+    one = batch_worker(database, answering(AttemptResult()), clock=(clock := StillClock()))
+    assert await one.run_once() is None
+    await operation(operator, change)
+    clock.now_s += 0.5
+    assert await run_batch(one) == Counts(claimed=1, delivered=1)
+
+
+@pytest.mark.parametrize(
     ("operation", "unchanged"),
     [
         (enable_destination, DestinationName("apollo", "erp")),

@@ -628,9 +628,8 @@ CREATE TABLE destination_health (
     PRIMARY KEY (tenant, stream)
 ) WITH (fillfactor = 50);
 GRANT INSERT ON destination_health TO {prefix}_admin;
-GRANT UPDATE (sole_worker) ON destination_health TO {prefix}_delivery;
 GRANT SELECT, UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at, paused_until, resumes,
-    limited_at) ON destination_health TO {prefix}_admin, {prefix}_delivery;
+    sole_worker, limited_at) ON destination_health TO {prefix}_admin, {prefix}_delivery;
 
 -- Webhook secrets, encrypted with the deployment key. After a rotation the old secret also signs until `sign_until`.
 -- `stream` belongs to a row of `destinations` or of `webhooks`.
