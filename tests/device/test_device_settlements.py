@@ -399,8 +399,8 @@ def test_the_next_run_releases_a_claim_that_an_outage_has_lost(plane: Plane, hom
     assert not (home / "settlements").exists()
 
 
-@pytest.mark.parametrize("fault", ["first release fails", "signal", "responses lost", "releases blocked"])
-def test_a_lost_claim_outlasts_further_faults(plane: Plane, home: Path, opened: Opened, fault: str):
+@pytest.mark.parametrize("fault", ["first release fails", "signal", "releases blocked", "releases throttled"])
+def test_a_lost_claim_outlasts_further_faults(plane: Plane, home: Path, fault: str):
     plane.deliver("sensor")
     lose_a_claim(plane, home, is_interrupted=fault == "signal")
     releases = list[bytes]()
@@ -410,9 +410,8 @@ def test_a_lost_claim_outlasts_further_faults(plane: Plane, home: Path, opened: 
             releases.append(request)
             if fault == "releases blocked" or (fault == "first release fails" and len(releases) == 1):
                 return b""
-        if fault == "responses lost" and b"/claim" in request:
-            forward(plane.url, request)
-            return b""
+            if fault == "releases throttled":
+                return answer("429 No", b"")
         return None
 
     ran = list[Command]()
@@ -422,24 +421,53 @@ def test_a_lost_claim_outlasts_further_faults(plane: Plane, home: Path, opened: 
             with Device(home) as run, suppress(Unreachable):
                 set_url(run, f"http://127.0.0.1:{port}")
                 run.receive(ran.append)
-    set_url(device := opened(home), plane.url)
-    for _ in range(2):
-        plane.make_due()
-        device.receive(ran.append)
     [(spare_attempts,)] = plane.query("SELECT attempt_limit - attempt FROM settlements WHERE tenant = %s")
-    assert (len(ran), spare_attempts) == (1, 6 if fault == "releases blocked" else 7)
+    assert (len(ran), spare_attempts) == (1, 6 if fault.startswith("releases") else 7)
 
 
-def test_a_stop_during_an_outage_reports_its_lost_claim(plane: Plane, device: Device):
-    """Regression: a short `connected()` block left no trace of the outage in the status."""
+def test_releases_do_not_use_up_every_run_under_a_strict_rate_limit(plane: Plane, home: Path):
+    """A refused claim counts as lost. Its release would take the only request of the next run, and so on."""
+    plane.deliver("sensor")
+    lose_a_claim(plane, home)
+    requests, ran = list[bytes](), list[Command]()
+
+    def admit_one_claim(request: bytes) -> bytes | None:
+        requests.extend([request] if b"/claim" in request else [])
+        return answer("429 No", b"") if len(requests) > 1 else None
+
+    with listening(between(plane.url, admit_one_claim)) as port:
+        for _ in range(2):
+            requests.clear()
+            plane.make_due()
+            with Device(home) as run, suppress(Unreachable):
+                set_url(run, f"http://127.0.0.1:{port}")
+                run.receive(ran.append)
+    assert len(ran) == 1
+
+
+def test_a_release_at_a_stop_leaves_nothing_to_the_next_run(plane: Plane, device: Device, home: Path):
     stop = threading.Event()
 
-    def stop_and_fail(request: bytes) -> bytes | None:
-        if b"/claim" in request:
-            stop.set()
-        return b"" if stop.is_set() else None
+    def stop_during_the_poll(request: bytes) -> bytes | None:
+        if b"/claim" not in request or stop.is_set():
+            return None
+        stop.set()
+        return b""
 
-    with listening(between(plane.url, stop_and_fail)) as port, suppress(Unreachable):
+    with listening(between(plane.url, stop_during_the_poll)) as port, suppress(Unreachable):
         set_url(device, f"http://127.0.0.1:{port}")
-        device._workers.receiver.receive(print, wait_s=0, stop=stop, in_threads=True)
-    assert [each.code for each in device.status().conditions] == ["interrupted"]
+        device._workers.receiver.receive(print, wait_s=5, stop=stop, in_threads=True)
+    assert (stop.is_set(), (home / "settlements").exists(), device.status().conditions) == (True, False, [])
+
+
+def test_a_receiver_forgets_a_token_that_another_one_has_taken_over(plane: Plane, home: Path, opened: Opened):
+    """The other receiver may have started the commands."""
+    plane.deliver("sensor")
+    lose_a_claim(plane, home)
+    set_url(device := opened(home), "http://127.0.0.1:1")
+    with pytest.raises(Unreachable):
+        device.receive(print)
+    (home / "settlements").unlink()
+    set_url(device, plane.url)
+    device.receive(print)
+    assert plane.query("SELECT stage FROM queue WHERE tenant = %s AND attempt = 1") == [("leased",)]

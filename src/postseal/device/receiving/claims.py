@@ -18,6 +18,7 @@ A lease that the device never settles costs its command an attempt. These rules 
 9. A receiver that stops tries to release the commands that it has not received. That also ends its long poll.
 10. If a download of several commands does not get through, the project downloads and settles them one by one.
 11. A process that ends with a lost claim saves its token. The next receiver tries to release that claim's commands.
+    It then saves no token until a claim works. Otherwise releases could use up the requests or the time of every run.
 
 Only the receiver's main thread claims and renews. Any thread may download. The thread that stops the
 receiver may release.
@@ -181,6 +182,7 @@ class Claims:
         self.poll_ends_s = 0.0  # When the wait of the claim in flight ends, by `uptime_s`.
         self.lost: _SentClaim | None = None
         self.unreleased = set[str]()  # The tokens of claims that an earlier receiver or a stop has left behind.
+        self._may_save_tokens = True  # Rule 11
         self.downloads: dict[str, Download] = {}  # The unfinished ones, by project.
         self._to_repeat: dict[str, Any] | None = None  # The request of rule 5.
         self._latest: _SentClaim | None = None  # The latest claim that worked.
@@ -196,7 +198,8 @@ class Claims:
 
     def claim(self, selection: Mapping[str, object], wait_s: int) -> Claim | None:
         """Claim with the members in `selection`, such as `skip`. Return None for a repeat or omitted commands."""
-        self._http.session.signing_seed()  # After a stop at the keyring, a release would only prompt the user again.
+        # This precedes `unstarted`. Otherwise a stop at the keyring would release the claim, and prompt the user again.
+        self._http.session.signing_seed()
         self._release_earlier()
         request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
         if "maxBytes" in selection:
@@ -233,6 +236,7 @@ class Claims:
         finally:
             self.poll_ends_s = 0.0
         self._was_throttled, self.succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
+        self._may_save_tokens = True
         if claim.omitted:  # The commands are large, or a repeat has left out a project of the first request.
             self.lost = _SentClaim(request, started_s, is_harmless=True, listing=None if claim.items else claim)
             return None
@@ -289,11 +293,12 @@ class Claims:
 
     def list_lost_tokens(self) -> list[str]:
         """Return the tokens that the next receiver must know."""
-        return [*self.unreleased.copy(), *([lost.request["token"]] if (lost := self.lost) else [])]
+        own = [lost.request["token"]] if (lost := self.lost) else []
+        return [*self.unreleased.copy(), *own] if self._may_save_tokens else []
 
     def inherit(self, tokens: list[str]) -> None:
-        """Take over saved tokens. This receiver recovers its own lost claim instead of releasing it."""
-        self.unreleased.update(token for token in tokens if not (self.lost and token == self.lost.request["token"]))
+        """Replace `unreleased` with the saved tokens, except that of `lost`, which this receiver recovers."""
+        self.unreleased = {token for token in tokens if not (self.lost and token == self.lost.request["token"])}
 
     def _release_earlier(self) -> None:
         """Release `unreleased`, before a new claim counts these leases as failures. Raises Unreachable."""
@@ -305,10 +310,11 @@ class Claims:
                     if response.reason != Reason.CLAIM_REPEATED:  # Otherwise a proxy has sent two copies.
                         response.read(Claim)
                     break
-                except RequestLost as error:
-                    if self.stop.is_set() or isinstance(error, Throttled) or self._is_service_down(self._http):
+                except RequestLost:
+                    if self.stop.is_set() or self._is_service_down(self._http):
                         raise
             self.unreleased.discard(token)
+            self._may_save_tokens = bool(self.unreleased)
 
     def _post_briefly(self, request: dict[str, object], max_s: float) -> bool:
         """Send a claim that leases nothing, and supersedes any long poll. Return whether it has worked in time."""

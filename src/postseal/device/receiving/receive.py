@@ -93,7 +93,7 @@ class _Call(Handling):
     postponed: set[str] = field(default_factory=set[str])  # Skipped projects: a handler crashed or cannot start.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
     may_claim: bool = True
-    has_ended_locally: bool = False  # An exception has ended the call, and not during a wait for the service.
+    has_ended_locally: bool = False  # An exception has ended the call while it handled a claim's commands.
     has_tried_release: bool = False  # A second try would only delay the stop.
     omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
     undecided: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])  # Like `unstarted`, plus running leases.
@@ -282,10 +282,10 @@ class Receiver:
             try:
                 self._follow_threads()
             finally:
-                call.thread_id = None
+                call.thread_id, is_stopped = None, is_interrupted or (in_threads and stop.is_set())
                 if may_save := not (is_interrupted and self._settlements.may_hang):
-                    self._settlements.save()
-            if is_interrupted or (in_threads and stop.is_set()):
+                    self._settlements.save(with_tokens=not is_stopped)
+            if is_stopped:
                 self._release_after_stop(may_save=may_save)
         for project, error in call.errors.items():
             if f"settling in {project}" not in self._conditions.logged:
@@ -296,10 +296,8 @@ class Receiver:
         """Release the commands that have not arrived. If that fails, leave them to the next receiver."""
         self._call.has_tried_release = True
         self._claims.release_missing(self._find_unsettled())
-        if may_save and self._claims.unreleased:
+        if may_save and self._claims.list_lost_tokens():
             self._settlements.save()
-        if self._claims.lost:  # After a stop, `watch` reports no failure.
-            self.report_interruption("a call was stopped")
 
     def _follow_threads(self) -> None:
         """Claim until all threads have ended. No error may release the lock while a handler runs."""

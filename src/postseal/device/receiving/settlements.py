@@ -78,13 +78,13 @@ class Settlements:
             if all(known | {"verdict": item["verdict"]} != item for _, known in own):
                 self.unconfirmed[project] = [*own, (ends_s, item)][-MAX_SETTLEMENTS:]
 
-    def save(self, *further: Settlement) -> None:
+    def save(self, *further: Settlement, with_tokens: bool = True) -> None:
         """Try to leave the unconfirmed settlements to the next receiver. The caller holds the `receiving` lock.
 
         A signal handler calls this, so it must take no lock.
         """
         settlements = [each for own in (*self.unconfirmed.copy().values(), further) for each in own]
-        if (tokens := self._claims.list_lost_tokens()) or settlements:
+        if (tokens := self._claims.list_lost_tokens() if with_tokens else []) or settlements:
             body = msgspec.msgpack.encode((self._claims.succeeded_s, settlements, tokens))
             with suppress(OSError):
                 if not self._home.is_absent():
@@ -96,6 +96,7 @@ class Settlements:
         self._http.session.endpoint()  # Raises IdentityChanged if the settlements in memory are another device's.
         self._owner = f"{identity.tenant} {identity.tenant_created_at_us} {identity.device} ".encode()
         self.connections.clear()  # A forked child inherits these, but not the threads.
+        self._claims.inherit([])  # Another receiver may have taken the tokens, and started their commands.
         with suppress(OSError):
             content = self._home.settlements.read_bytes()
             digest = self._hash(body := content[hashlib.sha256().digest_size :])
