@@ -305,7 +305,7 @@ async def test_a_full_server_does_not_protect_a_frozen_session(
 ):
     """Regression: the reaper needed a new connection, so the locks stayed until a slot was free."""
     monkeypatch.setattr(module, "FROZEN_AFTER_S", 0)
-    monkeypatch.setattr(module, "connect", Mock(side_effect=psycopg.OperationalError("sorry, too many clients")))
+    monkeypatch.setattr(module, "connect", Mock(side_effect=psycopg.OperationalError("too many clients already")))
     async with Database(access.of(Part.INGEST), prepare=prepare):
         with closing(psycopg.connect(access.of(Part.INGEST))) as client, capture_logs() as logs:
             client.pgconn.enter_pipeline_mode()

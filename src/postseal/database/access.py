@@ -419,8 +419,9 @@ class Reaper:
             async with await connect(conninfo, prepare=False) as connection:
                 return await self._terminate_frozen(connection, now_s)
         except psycopg.OperationalError as error:
-            with suppress(Unavailable):
-                return await Database.transact_in_open_pool(conninfo, partial(self._terminate_frozen, now_s=now_s))
+            if re.search(SERVER_FULL, str(error)):
+                with suppress(Unavailable, asyncio.CancelledError):  # The pool's loop cancels its tasks when it ends.
+                    return await Database.transact_in_open_pool(conninfo, partial(self._terminate_frozen, now_s=now_s))
             self._warn_unchecked(role=role, why=explain_connect_error(conninfo, error), advice=CONNECTION_ADVICE)
             return []
 
