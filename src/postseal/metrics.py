@@ -152,7 +152,7 @@ class Metrics:
             ),
             "overdue_s": gauge("overdue_seconds", "Longest wait of a due delivery or webhook"),
             "dead_letters": gauge("dead_letters", "Dead letters, counted up to 10,000"),
-            "intents": gauge("intents", "Intents and broadcast commands awaiting the outbox relay, each up to 10,000"),
+            "intents": gauge("intents", "Unsigned intents and broadcast commands, each counted up to 10,000"),
             "intent_age_s": gauge("intent_age_seconds", "Age of the oldest intent that is not abandoned"),
             "streams": gauge("streams_read", "Streams scanned for gaps"),
             "streams_with_gaps": gauge("streams_with_gaps", "Streams missing a sequence below their highest"),
