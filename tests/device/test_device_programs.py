@@ -349,11 +349,11 @@ def test_a_signal_lets_a_finished_program_record_its_result(plane: Plane, home: 
 import threading
 from postseal.device.receiving import results
 receive.RECORD_WAIT_S = 600
-def store(waiting, *new, store=results.Results.store):
+def store(waiting, *new, store=results.Results.store, **options):
     if new:
         signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
         time.sleep(1)  # An exit that does not wait for this thread happens now.
-    return store(waiting, *new)
+    return store(waiting, *new, **options)
 results.Results.store = store"""
     with receiving(home, script="true", setup=setup) as process:
         assert process.wait(WAIT_LIMIT_S) == 143
