@@ -708,8 +708,8 @@ class Receiver:
 
     def _save_verdicts(self, error: BaseException) -> None:
         """Leave the verdicts to the next call or process, after `error` has ended a call without threads."""
-        codes = [frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)]
-        self._call.has_ended_locally = TrustedKeys.verify.__code__ not in codes  # It may wait for the key set.
+        modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)]
+        self._call.has_ended_locally = TrustedKeys.__module__ not in modules  # Verification may wait for the key set.
         for lease, verdict in self._list_finished():
             self._decide([lease], verdict)
             self._dispatcher.clean_up(lease.delivery, verdict)
