@@ -576,6 +576,26 @@ async def test_every_dropped_unique_key_is_reported_with_the_statement_that_rest
         assert (await run_checks(connection)).holds
 
 
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TABLE intents DISABLE TRIGGER USER",
+        "ALTER TABLE intents ENABLE REPLICA TRIGGER intents_without_policy",
+        "DROP TRIGGER intents_without_policy ON intents",
+    ],
+)
+async def test_an_inactive_trigger_is_reported_with_the_statement_that_restores_it(access: Access, change: str):
+    """Without the trigger on `intents`, a login with BYPASSRLS can enqueue for any tenant."""
+    async with await connect(access.owner, prepare=False) as connection, connection.transaction(force_rollback=True):
+        await connection.execute(SCAN_SETTINGS)
+        await connection.execute(change.encode())
+        [violation] = (await run_checks(connection)).violations
+        await connection.execute("SET LOCAL search_path = pg_catalog")
+        await connection.execute(violation.detail.split("`")[1].encode())
+        assert (await run_checks(connection)).holds
+
+
 def test_a_refusal_may_name_an_unknown_tenant(access: Access):
     """Regression: one such request behind a custom verifier made `restore` refuse every later backup."""
     with as_owner(access) as owner:

@@ -619,6 +619,23 @@ async def find_unsafe_tables(connection: Connection) -> list[str]:
     return problems
 
 
+ACTIVE_TRIGGERS: LiteralString = """
+SELECT relname, tgname FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid
+WHERE relnamespace = 'postseal'::regnamespace AND tgenabled IN ('O', 'A')
+"""
+
+
+async def find_inactive_triggers(connection: Connection) -> list[str]:
+    """Describe each trigger of the migrations that is missing or disabled, with the remedy."""
+    active = await (await connection.execute(ACTIVE_TRIGGERS)).fetchall()
+    return [
+        f"the trigger {name} on table {table} is missing or disabled: as the owner, run"
+        f" `SET search_path = postseal; CREATE OR REPLACE {' '.join(definition.split())}`"
+        for definition, name, table in re.findall(r"CREATE (TRIGGER (\w+) .*? ON (\w+)[^;]+)", _read_statements())
+        if (table, name) not in active
+    ]
+
+
 async def count_pending(connection: Connection) -> int:
     """Count unapplied migrations. A negative number means a newer schema, which may have other keys and grants."""
     [[version]] = await (await connection.execute("SELECT max(version) FROM schema_migrations")).fetchall()

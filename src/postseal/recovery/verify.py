@@ -21,6 +21,7 @@ from postseal.database.migrate import (
     SCHEMA_OWNER,
     WRONG_OWNER,
     compare_grants,
+    find_inactive_triggers,
     find_unsafe_tables,
     migrations,
 )
@@ -154,7 +155,7 @@ async def run_checks(
         report.rows[table] = await _scalar(connection, f"SELECT count(*) FROM {table}")  # noqa: S608 - a constant
     report.archive_parts = await _scalar(connection, "SELECT count(*) FROM archive_parts")
     report.went_back = await find_rollback(connection)
-    for detail in await find_unsafe_tables(connection):
+    for detail in await find_unsafe_tables(connection) + await find_inactive_triggers(connection):
         report.add(Violation(Invariant.SCHEMA, detail=detail))
     for detail in await compare_grants(connection):
         report.add(Violation(Invariant.GRANTS, detail=detail))
