@@ -219,7 +219,8 @@ def test_a_delivery_behind_a_rate_limit_does_not_blame_the_workers(access: Acces
     orders = new_recipient(access)
     [delivery] = orders.publish()
     orders.as_owner("UPDATE destination_health SET sole_worker = 7, last_success_at = now() + interval '1 hour'")
-    assert "sent slowly. If it has recovered" in str(shown(orders, delivery).why)
+    advice = f"sent slowly. If it has recovered, run `postseal delivery send-now {orders.tenant} "
+    assert advice in str(shown(orders, delivery).why)
     orders.as_owner("UPDATE destination_health SET last_success_at = now() - interval '1 hour'")
     assert "Waiting for a worker" in str(shown(orders, delivery).why)
 

@@ -110,5 +110,5 @@ def test_interrupted_command_says_that_the_tenant_may_be_paused(access: Access, 
             message = process.communicate(timeout=ENDED_S)[1]
             assert b"may be paused" in message
             # After a forced deletion, this advice could resume a tenant that another cell serves.
-            assert (b"--abort --force" in message) == ("--force" not in words)
+            assert (b"move acme --abort --force" in message) == ("--force" not in words)
             assert process.returncode == code

@@ -200,7 +200,7 @@ async def test_alerts_name_the_remedy_for_a_rejection_and_an_unread_subscription
     await watched.evaluate(unread, WAIT)
     details = {each.subject: each.detail for each in (await alerts.list_alerts(watched.operator, AlertQuery())).items}
     assert details["destination/sensor"].endswith(
-        "a rejection is final, so run `postseal dead-letter dismiss TENANT PROJECT --all --code rejected`"
+        "a rejection is final, so run `postseal dead-letter dismiss acme apollo --all --code rejected`"
     )
     assert details["subscription/billing"].endswith("or run `postseal subscription delete`")
 

@@ -29,7 +29,6 @@ DELETION_INTERRUPTED = (
     "The deletion was interrupted, and its outcome is unknown. The tenant may be paused. Repeat the command."
 )
 PERMANENT = "This cannot be undone, and the tenant can never return to this cell."
-HOW_TO_KEEP = "To keep the tenant instead, run `postseal tenant move TENANT --abort --force`."
 FORCE_HELP = "Treat this cell's rows as current, although another cell may have the tenant."
 DISCARD_HELP = "Treat this cell's rows as outdated, and delete them without copying them."
 HELD_HELP = "With --force, delete a paused copy in spite of its legal holds. Another cell must have the held data."
@@ -200,8 +199,8 @@ def delete_tenant(
     if not yes:
         confirm(f"{found} Delete all its data there, including unread events? {PERMANENT}")
     # With --force, another cell may serve the tenant. Resuming it here would make it active in both cells.
-    message = DELETION_INTERRUPTED if force else f"{DELETION_INTERRUPTED} {HOW_TO_KEEP}"
-    with _reporting_pause(message), session.access(as_owner=True) as access:
+    advice = "" if force else f" To keep the tenant instead, run `postseal tenant move {tenant} --abort --force`."
+    with _reporting_pause(DELETION_INTERRUPTED + advice), session.access(as_owner=True) as access:
         logins = run_until_signal(run(access, fence))
     if logins:
         say(f"Drop these database logins, unless another tenant or cell uses them: {', '.join(logins)}.")

@@ -349,7 +349,7 @@ async def find_delivery(connection: Connection, tenant: str, delivery: UUID) -> 
         [found] = deliveries
         position = {"tenant": tenant, "stream": found.stream, "sequence": found.sequence, "limit": MAX_ATTEMPTS_SHOWN}
         found.attempts = (await decode_rows(await connection.execute(LAST_ATTEMPTS, position), FailedAttempt))[::-1]
-        found.why = _explain(found)
+        found.why = _explain(tenant, found)
         return found
     if intents:
         [intent] = intents
@@ -367,7 +367,7 @@ _DISABLED = {
 }
 
 
-def _explain(delivery: DeliveryDetails) -> Why | None:
+def _explain(tenant: str, delivery: DeliveryDetails) -> Why | None:
     if delivery.state == "delivering":
         return Why(Wait.BEING_DELIVERED, f"Attempt {delivery.attempt} is in flight.")
     if delivery.state != "pending":
@@ -382,8 +382,8 @@ def _explain(delivery: DeliveryDetails) -> Why | None:
         return Why(Wait.WAITS_FOR_EARLIER, f"Waiting until sequence {delivery.behind_sequence} is settled.")
     if delivery.mode == "push":
         sentence = "Waiting for a worker, or for the receiver to answer earlier deliveries."
-        return _explain_delay(delivery) or Why(Wait.WAITS_FOR_WORKER, sentence)
-    why = _explain_delay(delivery) or Why(Wait.WAITS_FOR_DEVICE, "Waiting for the device to pull it.")
+        return _explain_delay(tenant, delivery) or Why(Wait.WAITS_FOR_WORKER, sentence)
+    why = _explain_delay(tenant, delivery) or Why(Wait.WAITS_FOR_DEVICE, "Waiting for the device to pull it.")
     if _is_counted(delivery) and (advice := ADVICE.get(delivery.code or "")):
         why.sentence += f" {advice.capitalize()}."
     if delivery.attempt > 0:
@@ -405,7 +405,7 @@ def _is_counted(delivery: DeliveryDetails) -> bool:
     return is_recorded or (delivery.mode == "pull" and delivery.code == Code.LEASE_EXPIRED)
 
 
-def _explain_delay(delivery: DeliveryDetails) -> Why | None:
+def _explain_delay(tenant: str, delivery: DeliveryDetails) -> Why | None:
     due = from_milliseconds(delivery.next_attempt_at_ms)
     code, last_code = delivery.code, delivery.destination_last_code
     retry = "it is retried automatically."
@@ -427,7 +427,7 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
     if delivery.mode == "push" and delivery.destination_failing_since_ms is not None:
         return Why(Wait.DESTINATION_FAILING, f"The destination is failing ({last_code}); {retry}")
     if delivery.is_rate_limited:
-        command = f"postseal delivery send-now TENANT {delivery.project} --all --destination {delivery.destination}"
+        command = f"postseal delivery send-now {tenant} {delivery.project} --all --destination {delivery.destination}"
         advice = f"If it has recovered, run `{command}`."
         return Why(Wait.RECEIVER_BUSY, f"The receiver has refused requests, so deliveries are sent slowly. {advice}")
     return None

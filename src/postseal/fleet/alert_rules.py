@@ -252,7 +252,8 @@ SELECT d.project, 'destination/' || d.destination, 'has dead letters with the co
        || CASE
           WHEN d.disabled_reason = 'retired' THEN ': the device is retired, so run `postseal dead-letter dismiss`'
           WHEN s.code = 'rejected'
-          THEN ': a rejection is final, so run `postseal dead-letter dismiss TENANT PROJECT --all --code rejected`'
+          THEN ': a rejection is final, so run `postseal dead-letter dismiss ' || d.tenant || ' ' || d.project
+               || ' --all --code rejected`'
           ELSE ': see `postseal dead-letter list`, fix the cause, then run `postseal dead-letter redrive`. '
                'To give up, run `postseal dead-letter dismiss`' END
 FROM destinations d
