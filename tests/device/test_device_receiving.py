@@ -402,6 +402,16 @@ def test_an_empty_claim_does_not_hide_a_command_that_waits_for_the_key_set(
     assert ["refuses the key set" in each.text for each in device.status().conditions] == [True]
 
 
+def test_a_stop_during_the_wait_for_the_key_set_shows_in_the_status(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    plane.deliver("sensor")
+    monkeypatch.setattr(trust.TrustedKeys, "verify", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        device.receive(print)
+    assert [each.code for each in device.status().conditions] == ["interrupted"]
+
+
 def test_a_command_keeps_its_attempts_until_the_key_set_is_trusted_again(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

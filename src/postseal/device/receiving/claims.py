@@ -198,7 +198,7 @@ class Claims:
 
     def claim(self, selection: Mapping[str, object], wait_s: int) -> Claim | None:
         """Claim with the members in `selection`, such as `skip`. Return None for a repeat or omitted commands."""
-        # This precedes `unstarted`. Otherwise a stop at the keyring would release the claim, and prompt the user again.
+        # Read the key before setting `unstarted`. A stop would otherwise send a release, and open the keyring again.
         self._http.session.signing_seed()
         self._release_earlier()
         request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
@@ -304,7 +304,7 @@ class Claims:
         """Release `unreleased`, before a new claim counts these leases as failures. Raises Unreachable."""
         for token in self.unreleased.copy():
             for _ in range(2):  # If only releases fail, give up, so that claims can go on.
-                self._describe_claim()  # A release needs a new number.
+                self._advance_number()
                 try:
                     response = self._post_claim({"token": token}, {"release": True}, 0)
                     if response.reason != Reason.CLAIM_REPEATED:  # Otherwise a proxy has sent two copies.
@@ -332,9 +332,12 @@ class Claims:
         self._http.leave_address(RequestLost("a command was damaged in transit"))
 
     def _describe_claim(self) -> dict[str, Any]:
-        """Describe a new claim. The numbers follow the service's clock, because a proxy may hide `claim_repeated`."""
+        return {"limit": self.size, "number": self._advance_number(), "token": str(uuid4())}
+
+    def _advance_number(self) -> int:
+        """Return a new claim number. It follows the service's clock, because a proxy may hide `claim_repeated`."""
         self._number = max(self._number % MAX_INTEGER + 1, self._http.session.now_ms())
-        return {"limit": self.size, "number": self._number, "token": str(uuid4())}
+        return self._number
 
     def _post_claim(self, request: dict[str, Any], selection: Mapping[str, object], wait_s: int) -> Response:
         """Send a claim, and raise its number if the service has seen a higher one."""

@@ -93,6 +93,7 @@ class Handling:
     unstarted: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])
     # The verdicts that `dispatch` is about to return. A signal can end the call before it does.
     verdicts: dict[UUID, str] = field(default_factory=dict[UUID, str])
+    has_ended_in_verification: bool = False  # A signal has arrived while the call may have waited for the key set.
     # Guards the waiting results. It is reentrant, because a signal handler takes it in `Receiver.prepare_exit`.
     # The lambda looks up the class late, because gevent may replace it after this import.
     lock: threading.RLock = field(default_factory=lambda: threading.RLock())  # noqa: PLW0108
@@ -157,6 +158,9 @@ class Dispatcher:
             subject = f"commands of {delivery.project}"
             self._conditions.report_error(subject, error, f"{subject} wait")
             raise
+        except BaseException:
+            call.has_ended_in_verification = True
+            raise
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
         with holding(call.lock):
             waiting = [result.event.data for result in self._results.waiting() if result.fingerprint == digest]
@@ -188,16 +192,21 @@ class Dispatcher:
                 return self._defer(call, delivery, command, error)
             verdict = self._record(call, delivery, result)
         except BaseException as error:
-            if delivery.delivery in call.verdicts:
-                raise
-            if result:  # The signal may have ended a long wait for the outbox.
-                self._record(call, delivery, result, skips_outbox=True)
-            else:
-                self.watcher.on_handler_exit(delivery, error)
+            if delivery.delivery not in call.verdicts:
+                self._record_interrupted(call, delivery, result, error)
             raise
         call.report.rejected += result.is_rejected
         call.report.handled += not result.is_rejected
         return verdict
+
+    def _record_interrupted(
+        self, call: Handling, delivery: Delivery, result: Result | None, error: BaseException
+    ) -> None:
+        """Record the handler's result, or else its exit, after `error` has left the command without a verdict."""
+        if result:  # The signal may have ended a long wait for the outbox.
+            self._record(call, delivery, result, skips_outbox=True)
+        else:
+            self.watcher.on_handler_exit(delivery, error)
 
     def _defer(self, call: Handling, delivery: Delivery, command: Command, error: Exception) -> str:
         """Report a handler's failure, and return the verdict."""

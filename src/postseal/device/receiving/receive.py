@@ -17,7 +17,6 @@ import queue
 import random
 import threading
 import time
-import traceback
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
@@ -708,8 +707,7 @@ class Receiver:
 
     def _save_verdicts(self, error: BaseException) -> None:
         """Leave the verdicts to the next call or process, after `error` has ended a call without threads."""
-        modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)]
-        self._call.has_ended_locally = TrustedKeys.__module__ not in modules  # Verification may wait for the key set.
+        self._call.has_ended_locally = not self._call.has_ended_in_verification
         for lease, verdict in self._list_finished():
             self._decide([lease], verdict)
             self._dispatcher.clean_up(lease.delivery, verdict)
