@@ -22,6 +22,7 @@ INVALID_JSON: Final = "is not valid JSON"  # Clients recognise this end of a det
 TENANT_FENCED: Final = "the tenant is moving, has moved to another cell, is being deleted, or was deleted"
 PARTLY_DONE: Final = "The change may be partly done. Repeating it is safe"
 NO_THREAD: Final = "Cannot start a thread. Raise the limit on threads: `ulimit -u` or TasksMax"
+FREE_SPACE: Final = "Free some space (`df -h`) or inodes (`df -i`)"
 PORT_IN_USE: Final = "Stop the other program, or choose another port with {option}."
 REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
 

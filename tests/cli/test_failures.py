@@ -378,7 +378,7 @@ def test_a_database_error_has_its_cause_and_a_remedy(on_database: Cli, access: A
 def test_a_full_disk_is_reported_with_a_remedy(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit), one_line_errors():
         raise OSError(errno.ENOSPC, "No space left on device")
-    assert "Free some space" in capsys.readouterr().err
+    assert "Free some space (`df -h`) or inodes" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from typing import Any, NoReturn, TextIO, cast
 from uuid import UUID
 
 from postseal.errors import (
+    FREE_SPACE,
     NO_THREAD,
     PARTLY_DONE,
     PORT_IN_USE,
@@ -175,7 +176,7 @@ def one_line_errors() -> Generator[None]:
         if error.errno == errno.EPIPE:
             raise
         advice = {
-            errno.ENOSPC: ". Free some space (`df -h`) or inodes (`df -i`), or write to another disk.",
+            errno.ENOSPC: f". {FREE_SPACE}, or write to another disk.",
             errno.EADDRINUSE: ". " + PORT_IN_USE.format(option="--port"),
         }.get(error.errno or 0, "")
         fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}{advice}")

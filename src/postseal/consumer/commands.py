@@ -230,7 +230,9 @@ class Commands:
         names = [devices] if isinstance(devices, str) else list(devices)
         sent = self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
         if sent.unknown:
-            log.warning("postseal: unknown or retired devices get no command, including %s", ", ".join(sent.unknown))
+            log.warning(
+                "postseal: the broadcast skipped unknown or retired devices, such as %s", ", ".join(sent.unknown)
+            )
         return sent
 
     def send_all(self, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> Broadcast:

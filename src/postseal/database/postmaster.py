@@ -25,7 +25,7 @@ from typing import IO
 from psycopg import pq
 
 from postseal.database.data_dir import PORT, Home, try_lock
-from postseal.errors import StartupError
+from postseal.errors import FREE_SPACE, StartupError
 from postseal.private_files import exists, replace_private, sync_folder, sync_path, write_private
 from postseal.process import OUT_OF_RESOURCES
 
@@ -43,10 +43,7 @@ STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's p
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
 FORK_ADVICE = "Free some memory, or raise the limit on processes: `ulimit -u` or TasksMax"
 KILLED_ADVICE = "If PostgreSQL was killed, check the free memory and `dmesg`, then try again"
-SPACE_ADVICE = (
-    "The disk of the data directory is full. Free some space (`df -h`) or inodes (`df -i`), "
-    "but delete no file of the database."
-)
+SPACE_ADVICE = f"The disk of the data directory is full. {FREE_SPACE}, but delete no file of the database."
 
 BUFFERS_VARIABLE = "POSTSEAL_PG_BUFFERS_MB"
 FOLDER_VARIABLE = "POSTSEAL_PG_BIN"

@@ -121,7 +121,7 @@ The planner treats costs within 1% as equal. With the default costs, the right i
 than another index, through which the planner then reads a whole stream. These costs keep three levels within the 1%.
 """
 PLAN_EACH_TIME: LiteralString = "set_config('plan_cache_mode', 'force_custom_plan', true)"
-"""For statements without SET_PLANS. A plan that was cached while a table was empty may scan that table for each row."""
+"""Turns off cached plans. A plan that was cached while a table was empty may scan that table for each row."""
 # Combined, because every extra statement adds latency to a group of one envelope.
 SET_BOUNDS_AND_PLANS: LiteralString = f"{SET_BOUNDS}, {SET_PLANS}"
 

@@ -314,7 +314,9 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         operator.charge_copies,
     )
     if accepted.unknown:
-        operator.warnings.add(f"unknown or retired devices get no command, including {', '.join(accepted.unknown)}")
+        operator.warnings.add(
+            f"the broadcast skipped unknown or retired devices, such as {', '.join(accepted.unknown)}"
+        )
     if not accepted.new:
         shown = await operator.transact(
             lambda step: describe(step.connection, tenant, request.project, accepted.broadcast, operator.charge)

@@ -28,7 +28,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.data_dir import home_of
 from postseal.database.pool import Connection, Database
-from postseal.errors import AdminError, PostsealError, Reason, Refused, TenantFenced, Unavailable
+from postseal.errors import FREE_SPACE, AdminError, PostsealError, Reason, Refused, TenantFenced, Unavailable
 from postseal.limits import Cache
 from postseal.logs import where
 from postseal.private_files import exists, read_private, sync_folder, write_private
@@ -346,8 +346,7 @@ def _new_key_file(operator: Operator, activated: str = "") -> Generator[tuple[by
     try:
         file = write_key(folder, operator.tenant, seed)
     except OSError as error:
-        is_full = error.errno == errno.ENOSPC
-        advice = "Free some space (`df -h`) or inodes (`df -i`)" if is_full else "Check `signing_keys_dir`"
+        advice = FREE_SPACE if error.errno == errno.ENOSPC else "Check `signing_keys_dir`"
         why = f"cannot write a key to {folder / operator.tenant}: {error.strerror}. {advice}"
         raise AdminError(Reason.CONFLICT, why) from None
     check = (
