@@ -56,9 +56,9 @@ def test_documented_example(
     plane.operate(put_kind, put_kind.request_type(schema))
     plane.enrol(tmp_path / "home", "agent-1")
     monkeypatch.setenv("POSTSEAL_DEVICE_HOME", str(tmp_path / "home"))
-    with Device() as agent, agent.connected({"job.cancel": lambda _: {"progress": 0.4}}):
+    with Device() as agent, agent.connected({"job.cancel": lambda _: {"stoppedAtPercent": 42.5}}):
         exec(sender, {"url": plane.url, "credential": credential(plane)})  # noqa: S102
-    assert "{'progress': 0.4}" in capsys.readouterr().out
+    assert "{'stoppedAtPercent': 42.5}" in capsys.readouterr().out
 
 
 def test_value_reaches_the_sender_and_the_feed(plane: Plane, device: Device, commands: Commands):

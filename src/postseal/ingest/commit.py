@@ -307,8 +307,8 @@ class CommitConnection:
     async def run_group(self, entries: Sequence[Entry]) -> list[Verdict | None]:
         """Commit one group and return a verdict for each entry. Raises only Unavailable.
 
-        None means that the entry was skipped, because its stream or feed is locked elsewhere or its tenant is fenced.
-        The Committer submits a skipped entry again.
+        None means that the entry was skipped, because its stream or feed is locked elsewhere. The Committer submits a
+        skipped entry again.
         """
         if not entries and (problem := self._failures.describe()):
             raise Unavailable(problem)  # The empty group of a readiness probe writes no row, so it would succeed.
