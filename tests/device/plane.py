@@ -30,7 +30,6 @@ from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.retirement import retire_device
 from postseal.device import Device
 from postseal.device.enrolment import enrol
-from postseal.device.keys import KeyStore
 from postseal.device.storage import repair
 from postseal.device.storage.database import create
 from postseal.device.storage.home import Home
@@ -86,12 +85,12 @@ def set_window(monkeypatch: pytest.MonkeyPatch, window: int) -> None:
 
 def open_store(home: Path) -> Store:
     """Open only the database of a home."""
-    return Store(home / "device.db", KeyStore(Home(home)).is_signature_wrong)
+    return Store(home / "device.db")
 
 
 def rebuild(file: Path) -> None:
     """Repair a database, even if no read would find its damage."""
-    repair.rebuild(file, create, KeyStore(Home(file.parent)).is_signature_wrong, keeps_acknowledged=True)
+    repair.rebuild(file, create, keeps_acknowledged=True)
 
 
 def program(home: Path, code: str) -> list[str]:

@@ -439,7 +439,7 @@ def crash_and_repair(home: Path, folder: Path, rng: Random) -> None:
             for view in damage_files(file, truth.read_bytes(), rng):
                 truth.write_bytes(view)
                 undamaged |= {key for key, row in read_rows(truth).items() if row == expected.get(key)}
-            repair.rebuild(file, create, device._keys.is_signature_wrong, keeps_acknowledged=True)
+            repair.rebuild(file, create, keeps_acknowledged=True)
             found, lost = read_rows(file), 0
             for key, row in expected.items():
                 # The service answers a repeat of an acknowledged event as a duplicate.

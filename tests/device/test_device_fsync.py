@@ -145,7 +145,7 @@ def test_files_stay_untouched_after_a_failed_fsync_until_a_copy_fits(home: Path,
                 device._store.finish_enrolment()
         device.close()
     if ending == "exit":
-        opens = "kept = store.Store(pathlib.Path(home, 'device.db'), lambda *_: False)"
+        opens = "kept = store.Store(pathlib.Path(home, 'device.db'))"
         run_program(home, f"import pathlib, postseal.device.storage.store as store\n{opens}")
     assert (home / "device.db-wal").read_bytes() == wal
     send(device := opened(home), 3)

@@ -21,7 +21,6 @@ from plane import BOOT_ID, Opened, Plane, require_once, run_program, send
 
 from postseal.cli import own_device
 from postseal.device import Device, Event, HomeUnusable, background, enrolment
-from postseal.device.identity import read_identity
 from postseal.device.keys import KEYRING_SERVICE, KeyStore
 from postseal.device.receiving.results import Result
 from postseal.device.sending.batches import Verdict
@@ -205,7 +204,7 @@ def test_an_init_without_the_option_works_after_the_library_was_missing(
 
 def test_a_boot_script_repairs_the_outbox_while_the_keyring_is_locked(plane: Plane, kept_home: Path):
     with Device(kept_home) as device:
-        device.send("acme.large", {"text": "x" * 20_000})  # A repair checks the signatures of large events.
+        device.send("acme.large", {"text": "x" * 20_000})  # A repair checks large events without their key.
     with Home(kept_home).database.open("r+b") as database:
         database.write(bytes(16))
     keyring.set_keyring(NoKeyring())
@@ -271,14 +270,6 @@ def test_a_send_that_waits_for_the_keyring_says_so_and_holds_no_lock(
     with Device(kept_home) as device:
         send(device, 1, idempotency_key=key)
     assert was_locked == [False]
-
-
-def test_the_signature_check_of_a_repair_outwaits_an_unlock_dialog(kept_home: Path, monkeypatch: pytest.MonkeyPatch):
-    """Without the check, a repair could keep a damaged copy of an event instead of the intact one."""
-    with Device(kept_home) as device:
-        keyid = read_identity(device._store).keyid
-    monkeypatch.setattr("postseal.device.keys.call_within", Mock(side_effect=HomeUnusable("silent")))
-    assert KeyStore(Home(kept_home)).is_signature_wrong(b"{}", keyid, bytes(64))
 
 
 def test_the_status_names_a_silent_keyring(kept_home: Path, monkeypatch: pytest.MonkeyPatch):

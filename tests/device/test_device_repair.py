@@ -624,11 +624,17 @@ def test_a_flipped_bit_in_the_credential_is_repaired(home: Path, opened: Opened)
     assert device.sync().acknowledged == 1
 
 
-def test_an_event_with_a_flipped_bit_is_never_signed_again(device: Device):
+@pytest.mark.parametrize("is_key_lost", [False, True])
+def test_an_event_with_a_flipped_bit_is_never_signed_again(plane: Plane, home: Path, opened: Opened, is_key_lost: bool):
     """A retry gave the damaged data a valid signature."""
-    send(device, 100)
-    device._store.write("UPDATE events SET payload = CAST(replace(payload, ':100}', ':900}') AS blob)")
-    assert device.sync().rejected == 1
+    with Device(home) as device:
+        send(device, 100)
+        device._store.write("UPDATE events SET payload = CAST(replace(payload, ':100}', ':900}') AS blob)")
+    if is_key_lost:
+        shutil.rmtree(home / "keys")
+        plane.enrol(home, "sensor", adds_key=True)
+    device = opened(home)
+    assert device.sync(retry_for_s=0).rejected == 1
     with pytest.raises(DeviceError, match="damaged on the disk"):
         device.outbox.retry(1)
 

@@ -617,8 +617,8 @@ def test_receive_uploads_once_for_a_project_that_is_full_of_results(plane: Plane
 def test_the_check_before_each_command_does_not_read_all_acknowledged_results(device: Device):
     """Regression: retained results are what fills a small disk, and each command read all of them twice."""
     insert = """
-        INSERT INTO events (project, sequence, idempotency_key, is_filler, payload, keyid, signature, state)
-        VALUES ('apollo', ?1, 'result:' || ?1, 0, x'00', 'key', x'00', 'acknowledged')"""
+        INSERT INTO events (project, sequence, idempotency_key, is_filler, payload, keyid, signature, checksum, state)
+        VALUES ('apollo', ?1, 'result:' || ?1, 0, x'00', 'key', x'00', 0, 'acknowledged')"""
     device.send_all([SMALL])
     with device._store.transaction() as database:
         database.executemany(insert, zip(range(2, 20_000)))

@@ -312,9 +312,9 @@ def _init(args: Namespace) -> None:
         _status(args)
 
 
-def _find_identity(home: Home, keys: KeyStore) -> Identity | None:
+def _find_identity(home: Home) -> Identity | None:
     if can_repair(home.database):
-        with suppress(NotEnrolled), closing(Store(home.database, keys.is_signature_wrong)) as store:
+        with suppress(NotEnrolled), closing(Store(home.database)) as store:
             return read_identity(store)
     return None
 
@@ -355,8 +355,7 @@ def _choose_key_store(home: Home, *, wants_keyring: bool, is_enrolled: bool, is_
 
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
     """Return whether this is a boot script's repeat: a fleet code that has changed nothing, without --restored."""
-    keys = KeyStore(home)  # Open it before --keyring takes effect, so that a missing library cannot stop the undo.
-    old = _find_identity(home, keys)
+    old = _find_identity(home)
     target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
     is_fleet_code = code.startswith(FLEET_CODE_PREFIX)
     required = ("url", "tenant") if is_fleet_code else target
@@ -377,13 +376,13 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
     except (DeviceError, KeyboardInterrupt) as error:  # A keyring may wait for a password.
-        if enables_keyring and not _find_identity(home, keys):  # An enrolment can fail after storing the identity.
+        if enables_keyring and not _find_identity(home):  # An enrolment can fail after storing the identity.
             home.keyring.unlink()
         if not (is_repeat and isinstance(error, CodeRefused | Unreachable)):
             raise
         say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
     with suppress(DeviceError):  # The enrolment is complete. The status shows a keyring that fails now.
-        if (new := _find_identity(home, keys)) and old and new.keyid != old.keyid:
+        if (new := _find_identity(home)) and old and new.keyid != old.keyid:
             is_repeat = False  # A restore had lost the device, so the service also lacks its events.
         if new and exists(home.keyring) and not is_repeat:
             say(f"the private key is in the system's keyring ({KeyStore(home).name_backend(new.keyid)})")

@@ -81,7 +81,7 @@ class Device:
             raise NotEnrolled(f"{self._home.root}: {NO_DEVICE}")
         self._home.make_private()
         self._keys = keys = KeyStore(self._home)
-        self._store = store = Store(self._home.database, keys.is_signature_wrong)
+        self._store = store = Store(self._home.database)
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
         self._local_class = threading.local  # Gevent and eventlet replace it. Profilers also replace `threading.Lock`.
         self.outbox = Outbox(store, keys, max_pending=max_pending)

@@ -330,7 +330,7 @@ def _open_store(home: Home) -> Store:
         with home.lock("renewing"):
             if not can_repair(home.database):
                 create(home.database)
-    return Store(home.database, KeyStore(home).is_signature_wrong)
+    return Store(home.database)
 
 
 @contextmanager

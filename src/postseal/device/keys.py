@@ -22,7 +22,6 @@ from postseal.device.storage.files import DISK_ADVICE, OWNER_ADVICE, file_error,
 from postseal.device.storage.home import Home
 from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
 from postseal.errors import (
-    DeviceError,
     HomeUnusable,
     KeyUnusable,
     Unreachable,
@@ -198,15 +197,6 @@ class KeyStore:
                 hidden.append(error)
         if hidden:
             raise hidden[0]
-        return False
-
-    def is_signature_wrong(self, payload: bytes, keyid: str, signature: bytes) -> bool:
-        """Whether the key gives the payload another signature. False if the key is unusable.
-
-        This waits for a silent keyring, because a repair without the check could keep a damaged copy of an event.
-        """
-        with suppress(DeviceError):
-            return self.find(keyid).sign(payload) != signature
         return False
 
     def name_backend(self, keyid: str) -> str:

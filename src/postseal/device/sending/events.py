@@ -25,6 +25,7 @@ import msgspec
 from postseal.correlation import new_correlation_id
 from postseal.device.keys import KeyStore, SigningKey
 from postseal.device.storage.database import Damaged
+from postseal.device.storage.repair import checksum_event
 from postseal.errors import (
     PATTERNS,
     DeviceError,
@@ -276,13 +277,14 @@ class EventWriter:
             "data": data,
         }
         insert = """
-            INSERT INTO events (project, sequence, idempotency_key, is_filler, payload, keyid, signature)
-            VALUES (?, ?, ?, ?, ?, ?, ?)"""
+            INSERT INTO events (project, sequence, idempotency_key, is_filler, payload, keyid, signature, checksum)
+            VALUES (?, ?, ?, ?, ?, ?, ?, ?)"""
         self.database.execute(insert, [project, sequence, key, is_filler, *self._sign(_encode(payload))])
         return Sent(project, sequence, event_id)
 
-    def _sign(self, payload: bytes) -> tuple[bytes, str, bytes]:
-        return payload, self._keyid, self._find_key(self._keyid).sign(payload)
+    def _sign(self, payload: bytes) -> tuple[bytes, str, bytes, int]:
+        signature = self._find_key(self._keyid).sign(payload)
+        return payload, self._keyid, signature, checksum_event(payload, signature)
 
     def _find_key(self, keyid: str) -> SigningKey:
         if self._keys.may_wait(keyid):
@@ -295,17 +297,17 @@ class EventWriter:
             self._insert(project, sequence, make_heartbeat(project), is_filler=True)
 
     def is_damaged(self, number: int) -> bool:
-        """Whether an event has the wrong tenant, project or signature. The signature check needs the event's key."""
-        select = "SELECT project, payload, keyid, signature FROM events WHERE id = ?"
+        """Whether an event has the wrong tenant, project or signature. Without its key, the checksum decides."""
+        select = "SELECT project, payload, keyid, CAST(signature AS blob), checksum FROM events WHERE id = ?"
         if (row := self.row(select, number)) is None:
             return False
-        project, payload, keyid, signature = row
+        project, payload, keyid, signature, checksum = row
         route = read_member(payload, "route") if isinstance(payload, bytes) else None
         if not isinstance(route, dict) or route | {"tenant": self._tenant, "project": project} != route:
             return True
         with suppress(HomeUnusable):
             return self._find_key(keyid).sign(payload) != signature
-        return False
+        return signature is None or checksum_event(payload, signature) != checksum
 
     def settle(self, event: PendingEvent, refused: Refused | None, now_ms: int) -> RefusalAction | None:
         """Apply the service's verdict, and return the action taken. None means acknowledged."""
@@ -330,7 +332,7 @@ class EventWriter:
         if needs_intact_data and self.is_damaged(event.number):
             action = RefusalAction.REJECT  # Damaged data must neither be signed nor block other events.
         if action is RefusalAction.SIGN_AGAIN:
-            update = "UPDATE events SET payload = ?, keyid = ?, signature = ? WHERE id = ?"
+            update = "UPDATE events SET payload = ?, keyid = ?, signature = ?, checksum = ? WHERE id = ?"
             self.database.execute(update, [*self._sign(payload), event.number])
         elif action is RefusalAction.RENUMBER and not self.renumber_or_reject(event.number, event.project, payload):
             return RefusalAction.REJECT  # The old sequence is taken, so it needs no filler.
@@ -383,7 +385,7 @@ class EventWriter:
         payload.update(sequence=sequence, route={"tenant": self._tenant, "project": project, "producer": self._device})
         update = """
             UPDATE events SET state = 'pending', reason = NULL, detail = NULL, ended_ms = NULL, losses = NULL,
-                sequence = ?, payload = ?, keyid = ?, signature = ?
+                sequence = ?, payload = ?, keyid = ?, signature = ?, checksum = ?
             WHERE id = ?"""
         self.database.execute(update, [sequence, *self._sign(_encode(payload)), number])
         return Sent(project, self._next_sequence(project), payload["eventId"])

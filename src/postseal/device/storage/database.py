@@ -21,14 +21,14 @@ from postseal.errors import HomeUnusable, OutboxFull
 from postseal.private_files import exists, open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
-VERSION: Final = 8  # Change it only together with SCHEMA: another version with this schema counts as damage.
+VERSION: Final = 9  # Change it only together with SCHEMA: another version with this schema counts as damage.
 CONNECT_DESCRIPTORS: Final = 5  # Connecting briefly opens the database and its WAL twice, and the WAL index once.
 BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
 WAL_INDEX_BYTES: Final = 32 << 10
 WAL_INDEX_ROOM_BYTES: Final = WAL_INDEX_BYTES + (8 << 10)  # The file system may need blocks of its own.
-COLUMN_BYTES: Final = 144  # An event's row without its payload, project and idempotency key.
+COLUMN_BYTES: Final = 149  # An event's row without its payload, project and idempotency key.
 INDEX_BYTES: Final = 40  # An event's three index entries without its project and idempotency key.
 INDEX_FILL: Final = 0.85  # The used part of an index page.
 RECEIVED_BYTES: Final = 140  # A command's record and its index entry.
@@ -89,6 +89,7 @@ CREATE TABLE events (
     payload blob NOT NULL,
     keyid text NOT NULL,
     signature blob NOT NULL,
+    checksum integer NOT NULL,  -- See `repair.checksum_event`.
     state text NOT NULL DEFAULT 'pending' CHECK (state IN ('pending', 'acknowledged', 'rejected')),
     is_filler integer NOT NULL DEFAULT 0,  -- A heartbeat that only closes a gap.
     reason text,

@@ -68,7 +68,6 @@ EVENTS_LOST: Final = (
 
 Row = dict[str, Any]
 Snapshot = dict[str, list[Row]]  # The tables `device` and `streams`.
-SignatureCheck = Callable[[bytes, str, bytes], bool]  # See `KeyStore.is_signature_wrong`.
 
 
 class _Report(msgspec.Struct, frozen=True):
@@ -306,9 +305,12 @@ def is_next_plausible(database: sqlite3.Connection, saved: Row) -> bool:
     return database.execute(select, saved | {"lead": MAX_LEAD}).fetchone() is None
 
 
-def rebuild(
-    file: Path, create: Callable[[Path], None], is_signature_wrong: SignatureCheck, *, keeps_acknowledged: bool
-) -> Condition:
+def checksum_event(payload: bytes, signature: bytes) -> int:
+    """Return a CRC-32 that fits SQLite's four-byte integers. It shows damage without the key, which may be lost."""
+    return zlib.crc32(signature, zlib.crc32(payload)) - (1 << 31)
+
+
+def rebuild(file: Path, create: Callable[[Path], None], *, keeps_acknowledged: bool) -> Condition:
     """Replace the damaged database. The caller holds the write lock. Raises OSError, HomeUnusable, sqlite3.Error."""
     folder, rebuilt = file.with_name("damaged"), Path(f"{file}.repaired")
     damaged = folder / file.name
@@ -330,7 +332,7 @@ def rebuild(
                 PRAGMA temp_store = MEMORY;
                 CREATE TEMP TABLE omitted (project, sequence, PRIMARY KEY (project, sequence)) WITHOUT ROWID;
                 BEGIN""")
-            copier = _Copier(database, pages, log, is_signature_wrong, keeps_acknowledged=keeps_acknowledged)
+            copier = _Copier(database, pages, log, keeps_acknowledged=keeps_acknowledged)
             copier.copy_current_pages()
             snapshot = _drop_older_identity(database, snapshot)
             is_in_doubt = log.has_gap or _is_behind(database, snapshot)  # Whether the WAL lacks committed changes.
@@ -469,11 +471,9 @@ def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
 class _Copier:
     """Copies rows from the damaged files into the new database."""
 
-    def __init__(
-        self, database: sqlite3.Connection, pages: _Pages, log: _Log, check: SignatureCheck, *, keeps_acknowledged: bool
-    ) -> None:
+    def __init__(self, database: sqlite3.Connection, pages: _Pages, log: _Log, *, keeps_acknowledged: bool) -> None:
         self._database, self._pages, self._log = database, pages, log
-        self._is_signature_wrong, self._keeps_acknowledged = check, keeps_acknowledged
+        self._keeps_acknowledged = keeps_acknowledged
         names = ("device", "streams", "events", "received")
         self._tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
         self._last_frames = dict(log.frames)
@@ -535,7 +535,7 @@ class _Copier:
                     yield table, row
 
     def _is_intact(self, event: Row) -> bool:
-        """Whether the payload agrees with the event's columns. A long payload must also match its signature."""
+        """Whether the payload agrees with the event's columns. A long payload must also match its checksum."""
         try:
             payload = msgspec.json.decode(raw := event["payload"], type=Row)
             signed = (payload["route"]["project"], payload["sequence"], payload["idempotencyKey"])
@@ -545,8 +545,8 @@ class _Copier:
         sequence = abs(event["sequence"]) if event["state"] == "acknowledged" else event["sequence"]
         if signed != (event["project"], sequence, event["idempotency_key"]) or {"data", "eventId"} - payload.keys():
             return False
-        # Only the signature shows that a page in the middle of a payload belongs to another event.
-        return len(raw) <= PAGE or not self._is_signature_wrong(raw, event["keyid"], event["signature"])
+        # Only the checksum shows that a page in the middle of a payload belongs to another event.
+        return len(raw) <= PAGE or checksum_event(raw, event["signature"]) == event["checksum"]
 
     def _add_event(self, event: Row) -> bool:
         """Return False if the id is invalid, or if another row has the same id, sequence or idempotency key."""

@@ -115,8 +115,7 @@ class Locked(HomeUnusable):
 class Store:
     """One connection, used by one thread at a time. Operations raise HomeUnusable, OutboxFull and Repaired."""
 
-    def __init__(self, file: Path, is_signature_wrong: repair.SignatureCheck) -> None:
-        self._is_signature_wrong = is_signature_wrong
+    def __init__(self, file: Path) -> None:
         self.file, self._wal, self._wal_index = file, Path(f"{file}-wal"), Path(f"{file}-shm")
         self._folder, self._snapshot_file = file.parent, Path(f"{file}-copy")
         self.space = DiskSpace(file, lambda: holding(self._lock))
@@ -777,12 +776,12 @@ class Store:
         self._release_files()
         try:
             with self._translate_repair_errors():
-                result = repair.rebuild(self.file, create, self._is_signature_wrong, keeps_acknowledged=True)
+                result = repair.rebuild(self.file, create, keeps_acknowledged=True)
         except OutboxFull:
             repair.delete_damaged(self.file)
             self.space.release_reserve()
             with self._translate_repair_errors():
-                result = repair.rebuild(self.file, create, self._is_signature_wrong, keeps_acknowledged=False)
+                result = repair.rebuild(self.file, create, keeps_acknowledged=False)
         self._set_wal_state(WAL_SAFE)
         log.error("%s", result, exc_info=Damaged())  # Without an exception, trackers report the running frames.
 
