@@ -150,6 +150,7 @@ class _Reader:
 
         Raises ValueError without a subscription, and in a forked child.
         This never blocks. The feed saves its cursor about once a second during iteration, and when it is closed.
+        Iteration waits for each save, so a save that hangs delays events until it times out, after 30 s.
         A missing item needs no acknowledgement, so a call from `on_missing` does nothing.
         """
         if not self._subscription_path:
