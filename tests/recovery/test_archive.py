@@ -410,10 +410,11 @@ async def test_fingerprints_move_with_their_tenant(history: History, shared_acce
 
 @dataclass
 class S3:
-    """A bucket on a server whose responses `fault` can replace after a request has taken effect."""
+    """A bucket. `refuse` can answer a request before it takes effect, and `fault` afterwards."""
 
     url: str
     objects: S3Store
+    refuse: Callable[[Request], Response | None] = lambda _request: None
     fault: Callable[[Request], Response | None] = lambda _request: None
 
 
@@ -424,7 +425,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3]:
 
     @Request.application
     def respond(request: Request) -> Response:
-        response = Response.from_app(app, request.environ, buffered=True)
+        response = s3.refuse(request) or Response.from_app(app, request.environ, buffered=True)
         return s3.fault(request) or response
 
     app, bucket, server = create_backend_app("s3"), uuid4().hex, make_server("127.0.0.1", 0, respond)
@@ -434,6 +435,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3]:
         monkeypatch.setenv(name, "hunter2")
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.port}")
     monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+    monkeypatch.setattr(archive, "UPLOAD_PAUSES_S", (0.0, 0.0))
     app.test_client().put(f"/{bucket}")
     s3 = S3(f"s3://{bucket}/cell/0", S3Store(bucket, prefix="cell/0"))
     thread = threading.Thread(target=server.serve_forever, args=[0.01])
@@ -485,6 +487,29 @@ async def test_rows_stay_until_the_bucket_returns_every_file(history: History, s
             await history.archive()
         assert "hunter2" not in str(raised.value)
     assert contents(history.access) == before
+
+
+@pytest.mark.parametrize(
+    ("status", "code"), [(400, "RequestTimeout"), (409, "ConditionalRequestConflict"), (503, "SlowDown")]
+)
+async def test_an_upload_is_repeated_after_a_brief_fault(
+    history: History, s3: S3, monkeypatch: pytest.MonkeyPatch, status: int, code: str
+) -> None:
+    """Regression: one such response ended the run for all tenants."""
+    monkeypatch.setattr(archive, "MAX_RETRIES", 0)
+    refusals = [Response(f"<Error><Code>{code}</Code></Error>", status)]
+    history.url, s3.refuse = s3.url, lambda request: refusals.pop() if request.method == "PUT" and refusals else None
+    history.execute(SWEEP)
+    assert ((await history.archive()).parts, refusals) == (1, [])
+    assert not await history.violations()
+
+
+@pytest.mark.parametrize("message", ["operation timed out", "<Code>RequestTimeout</Code>"])
+async def test_a_failed_transfer_names_the_way_around_a_slow_link(history: History, s3: S3, message: str) -> None:
+    history.url = s3.url
+    history.execute(SWEEP)
+    with patch.object(S3Store, "put", side_effect=OSError(message)), pytest.raises(StorageError, match="slow link"):
+        await history.archive()
 
 
 async def test_a_mistyped_prefix_is_not_taken_for_the_archive(history: History, s3: S3) -> None:

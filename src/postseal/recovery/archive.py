@@ -66,13 +66,17 @@ ENDPOINT_URL = re.compile(r"https?://(?P<host>[\w.-]+|\[[0-9a-fA-F:]+\])(:(?P<po
 MAX_OBJECT_BYTES = 256 << 20  # A full part has about 20 MB.
 REQUEST_TIMEOUT = timedelta(minutes=2)
 MAX_RETRIES = 4
+UPLOAD_PAUSES_S = (2.0, 10.0)
+"""The library's retries end within a second, and omit an upload's timeouts and conflicts."""
 LISTING_TIMEOUT_S = 900.0  # A faulty storage can return the same page forever.
 TEMPORARY_PREFIX = "postseal-part-"
 ABANDONED_AFTER_S = 3_600.0
 """A younger temporary folder is never removed, because its run may not have locked it yet."""
 OBJECT_CODES = re.compile(r"AccessDenied|InvalidObjectState|KMS\.(?!Throttling)")
 """The lasting S3 errors that can affect a single object."""
+SLOW_LINK = "Each file must arrive within two minutes. On a slow link, use a folder, and copy its files."
 S3_ADVICE = {
+    "RequestTimeout": f"Check the network. {SLOW_LINK}",
     "NotImplemented": "Use a storage that supports If-None-Match and SHA-256 checksums in uploads.",
     "XAmzContentSHA256Mismatch": "Check that the storage has SHA-256 checksums, and that no proxy changes uploads.",
     "InvalidObjectState": "Restore the object from its storage class.",
@@ -178,19 +182,31 @@ class Bucket:
     @asynccontextmanager
     async def create(self, tenant: str, part: str) -> AsyncGenerator[Path]:
         """Yield a folder for a part's files, then upload each and read it back. Never replaces an object."""
-        from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415
-
         with _temporary_folder() as folder:
             yield Path(folder)
             for file in sorted(backup.list_files(Path(folder)).values(), key=lambda file: file.name == backup.MANIFEST):
-                key, content = f"{tenant}/{part}/{file.name}", file.read_bytes()
-                # If a response was lost, the retry finds its own object. The comparison below tells if it is ours.
-                with self._hiding_secrets("write to", key), suppress(AlreadyExistsError):
-                    await run_in_thread(partial(self._store.put, key, content, mode="create", use_multipart=False))
-                if await run_in_thread(partial(self._download, key)) != content:
-                    raise StorageError(
-                        f"{self.location}/{key} is missing or differs from its upload. Check the bucket, then repeat."
-                    )
+                await self._upload(f"{tenant}/{part}/{file.name}", file.read_bytes())
+
+    async def _upload(self, key: str, content: bytes) -> None:
+        for pause_s in UPLOAD_PAUSES_S:
+            try:
+                return await self._upload_once(key, content)
+            except ObjectRefused:
+                raise
+            except StorageError:
+                await asyncio.sleep(pause_s)
+        return await self._upload_once(key, content)
+
+    async def _upload_once(self, key: str, content: bytes) -> None:
+        from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415
+
+        # If a response was lost, the retry finds its own object. The comparison below tells if it is ours.
+        with self._hiding_secrets("write to", key), suppress(AlreadyExistsError):
+            await run_in_thread(partial(self._store.put, key, content, mode="create", use_multipart=False))
+        if await run_in_thread(partial(self._download, key)) != content:
+            raise StorageError(
+                f"{self.location}/{key} is missing or differs from its upload. Check the bucket, then repeat."
+            )
 
     @asynccontextmanager
     async def open(self, tenant: str, part: str, files: Collection[str]) -> AsyncGenerator[Path]:
@@ -235,7 +251,7 @@ class Bucket:
         try:
             yield
         except Exception as error:  # noqa: BLE001 - the library also raises built-in exceptions
-            problem = _explain(str(error))
+            problem = _explain(str(error), is_large=key.endswith(backup.ROWS_SUFFIX))
             kind = ObjectRefused if OBJECT_CODES.match(problem) else StorageError
             raise kind(f"Cannot {action} {self.location}/{key}: {problem}") from None
         except BaseException as error:
@@ -245,7 +261,7 @@ class Bucket:
             raise StorageError(f"Cannot {action} {self.location}/{key}: the S3 client has failed. {advice}") from None
 
 
-def _explain(message: str) -> str:
+def _explain(message: str, *, is_large: bool) -> str:
     """Return the cause and the fix for an error message of the library."""
     if status := re.search(r"status code: (429|50[0234])", message):
         return f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
@@ -260,6 +276,8 @@ def _explain(message: str) -> str:
         return "the storage redirects the request. Check AWS_REGION and AWS_ENDPOINT_URL."
     if "invalid path" in message:
         return "an object's key contains `//`, `/./`, `/../` or a control character. Rename that object."
+    if is_large:  # Earlier requests have worked, so the settings are correct.
+        return f"no usable response in time. Check the network. {SLOW_LINK}"
     return (
         "no usable response in time. Check the network, the certificate, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, "
         "AWS_REGION and AWS_ENDPOINT_URL. An http:// endpoint needs AWS_ALLOW_HTTP=true."
