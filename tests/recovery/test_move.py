@@ -88,6 +88,30 @@ def target_options(cells: Cells, folder: Path) -> list[str]:
     return ["--to", str(file)]
 
 
+async def test_the_source_is_still_read_while_the_target_stalls(cells: Cells, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: after 6 s without a read, the source took the command for frozen, and ended its session."""
+    monkeypatch.setattr(move, "READ_EVERY_S", 0.001)
+    has_sent_all = "SELECT FROM pg_stat_activity WHERE pid = %s AND state = 'idle' AND query LIKE 'COPY%%'"
+    monkeypatch.setattr("postseal.recovery.cells.HEARTBEAT_S", 3_600)
+    with as_owner(cells.source) as old, as_owner(cells.target) as new:
+        old.execute(
+            "CREATE TABLE notes AS SELECT 'acme' AS tenant, lpad(n::text, 1000) FROM generate_series(1, 20000) n"
+        )
+        new.execute("CREATE TABLE notes (tenant text, lpad text)")
+        for owner in (old, new):
+            owner.execute("GRANT ALL ON notes TO PUBLIC")
+        async with open_cell(cells.source, "acme") as source, open_cell(cells.target, "acme") as target:
+            await target.query("SET lock_timeout = 0")
+            with new.transaction():
+                new.execute("LOCK TABLE notes")
+                copying = asyncio.create_task(move._copy_table(source, target, "notes"))
+                await until_async(lambda: old.execute(has_sent_all, [source.connection.info.backend_pid]).rowcount)
+            await copying
+        assert new.execute("SELECT count(*), count(DISTINCT lpad) FROM notes").fetchone() == (20_000, 20_000)
+        for owner in (old, new):
+            owner.execute("DROP TABLE notes")
+
+
 async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:

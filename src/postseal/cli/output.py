@@ -219,7 +219,7 @@ def _explain_database_error(error: BaseException | None, advice: str, remedies: 
     if is_lost:
         return (
             f"lost the connection to the database: {problem}. The server may have stopped, or this command stalled "
-            f"for 10 s. {advice}"
+            f"for several seconds. {advice}"
         )
     remedy = remedies.get(diagnostic.sqlstate, f"See PostgreSQL's log. {advice}")
     return f"the database refused: {problem}. {remedy}"

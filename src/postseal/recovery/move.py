@@ -15,7 +15,9 @@ and docs/growing.md lists the cases that result. If the two cells cannot prove t
 decide. Tables and sequences come from the catalogue, so a new table needs no change here.
 """
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import LiteralString
 from uuid import UUID, uuid4
@@ -58,6 +60,9 @@ from postseal.registry.tenants import CAN_INSERT
 from postseal.settings import Settings
 
 COPY_CHUNK_BYTES = 1024 * 1024
+READ_EVERY_S = 0.5
+MAX_WAITING_CHUNKS = 128
+"""At one chunk every READ_EVERY_S, a move survives a stall of its target for about a minute."""
 IF_LOST = (
     "If no cell has the tenant, restore its newest backup into a new database. "
     "Repeat later legal holds, revocations and cancellations there, and then start the move."
@@ -560,24 +565,42 @@ async def _read_timeline(cell: Cell) -> int:
 
 
 async def _copy_table(source: Cell, target: Cell, table: str) -> None:
-    name = sql.Identifier(table)
+    """Copy the tenant's rows in chunks. If the target stalls, keep reading slowly, or the source ends its session."""
+    name, chunks = sql.Identifier(table), asyncio.Queue[bytes](MAX_WAITING_CHUNKS)
     read = sql.SQL("COPY (SELECT * FROM {} WHERE tenant = {}) TO STDOUT (HEADER)").format(name, source.tenant)
     write = sql.SQL("COPY {} FROM STDIN (HEADER MATCH)").format(name)
 
-    async def load(chunk: bytearray) -> None:
-        with target.naming_errors():
-            async with target.connection.cursor().copy(write) as copy:
-                await copy.write(header + chunk)
+    async def read_chunks() -> None:
+        async with source.connection.cursor().copy(read) as rows:
+            header, chunk = bytes(await rows.read()), bytearray()
+            async for row in rows:
+                chunk += row
+                if len(chunk) >= COPY_CHUNK_BYTES:
+                    await chunks.put(header + chunk)
+                    chunk.clear()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(READ_EVERY_S):
+                            await chunks.join()
+        await chunks.put(header + chunk)
+        await chunks.join()
 
-    # Each chunk has its own COPY. The watchdog would end a COPY in the target that waits long for the source.
-    async with source.connection.cursor().copy(read) as rows:
-        header, chunk = bytes(await rows.read()), bytearray()
-        async for row in rows:
-            chunk += row
-            if len(chunk) >= COPY_CHUNK_BYTES:
-                await load(chunk)
-                chunk.clear()
-    await load(chunk)
+    async def write_chunks() -> None:
+        while True:
+            chunk = await chunks.get()
+            # Each chunk has its own COPY. The watchdog would end a COPY that waits long for the source.
+            with target.naming_errors():
+                async with target.connection.cursor().copy(write) as copy:
+                    await copy.write(chunk)
+            chunks.task_done()
+
+    tasks = [asyncio.create_task(read_chunks()), asyncio.create_task(write_chunks())]
+    try:
+        for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
+            task.result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def _read_digest(cell: Cell, table: str) -> int:
