@@ -101,7 +101,14 @@ def test_a_backup_without_its_guard_warns_once_and_succeeds(
                 until(lambda: connect.call_count > 4 or backup.done())
             backup.result(WAIT_LIMIT_S)
     assert [(entry["event"], entry["log_level"]) for entry in logged] == [("freeze_guard_missing", "error")]
-    assert all(remedy in logged[0]["advice"] for remedy in ("CONNECTION LIMIT", "plpgsql"))
+    assert all(remedy in logged[0]["advice"] for remedy in ("CONNECTION LIMIT", "plpgsql", "track_activities"))
+
+
+def test_a_guard_that_cannot_see_the_command_is_reported(access: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(watchdog, "_report_missing_guard", report := Mock())
+    conninfo = f"{access.owner} options=-ctrack_activities=off"
+    with closing(psycopg.connect(conninfo)) as client, watchdog.watching(client, conninfo):
+        until(lambda: report.called)
 
 
 def test_a_server_that_stops_is_not_reported_as_a_missing_guard(monkeypatch: pytest.MonkeyPatch):

@@ -33,7 +33,8 @@ CHECK_EVERY_S = 0.1
 GUARD_EVERY_S = 1.0
 MISSING_GUARD_ADVICE = (
     "The command continues, but it may keep its locks if it freezes. "
-    "Allow its login a second connection (CONNECTION LIMIT, max_connections) and the use of plpgsql."
+    "Allow its login a second connection (CONNECTION LIMIT, max_connections) and the use of plpgsql. "
+    "Keep track_activities on."
 )
 
 # Terminates the command's session if a statement waits too long for its client. No timeout of PostgreSQL covers COPY,
@@ -129,6 +130,8 @@ def _guard(conninfo: str, pid: int, stop: threading.Event) -> None:
             # A login's default role cannot see the login's sessions. DO fails if the login may not use plpgsql.
             connection.execute("SET ROLE NONE; SET statement_timeout = 0; DO 'BEGIN END'")
             has_worked = True
+            if connection.execute("SHOW track_activities").fetchone() != ("on",):  # GUARD would miss a frozen COPY.
+                _report_missing_guard()
             if stop.is_set():
                 return
             connection.pgconn.send_query(statement.as_bytes(connection))
