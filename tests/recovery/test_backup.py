@@ -1,6 +1,7 @@
 """Backups are complete, consistent and private."""
 
 import asyncio
+import errno
 import fcntl
 import gzip
 import os
@@ -12,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import patch
 from uuid import uuid4
 
 import psycopg
@@ -36,6 +38,16 @@ from postseal.recovery.archive import Folder, verify_parts
 from postseal.recovery.backup import back_up, check_files, read_manifest
 from postseal.recovery.verify import verify
 from until import until, waits_for_lock
+
+
+def test_a_disk_fault_names_the_archive(access: Access, archive: Path):
+    """Regression: the error named no file, so the operator could not tell which disk was failing."""
+    with patch.object(os, "fsync", side_effect=OSError(errno.EIO, "I/O")), pytest.raises(OSError, match=archive.name):
+        back_up(access, archive)
+    manifest, unreadable = back_up(access, archive), Path("/proc/self/mem")
+    for read in (backup.hash_file, lambda path: list(backup._decompress(path, manifest))):
+        with pytest.raises(OSError, match=str(unreadable)):
+            read(unreadable)
 
 
 def test_manifest_matches_the_database_and_the_files(access: Access, archive: Path):

@@ -177,6 +177,7 @@ def one_line_errors() -> Generator[None]:
             raise
         advice = {
             errno.ENOSPC: f". {FREE_SPACE}, or write to another disk.",
+            errno.EIO: ". Check this disk for faults: see `dmesg`." if error.filename else "",
             errno.EADDRINUSE: ". " + PORT_IN_USE.format(option="--port"),
         }.get(error.errno or 0, "")
         fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}{advice}")

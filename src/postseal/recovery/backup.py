@@ -12,6 +12,7 @@ remains, so the service, `backup` and `verify` refuse the database.
 Tables, their order and sequences come from the catalogue, so a new table needs no change here.
 """
 
+import errno
 import hashlib
 import os
 import re
@@ -144,10 +145,21 @@ def list_files(archive: Path) -> dict[str, Path]:
     return files
 
 
+@contextmanager
+def _naming_disk_faults(path: Path) -> Generator[None]:
+    """Add the path to an I/O error. Errors from an open file have no name."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno == errno.EIO:
+            error.filename = error.filename or str(path)
+        raise
+
+
 def hash_file(path: Path) -> StoredFile:
     """Return a file's size and SHA-256."""
     sha256 = hashlib.sha256()
-    with path.open("rb") as file:
+    with _naming_disk_faults(path), path.open("rb") as file:
         while chunk := file.read(CHUNK_BYTES):
             exit_if_signalled()
             sha256.update(chunk)
@@ -223,7 +235,7 @@ def back_up(access: Access, archive: Path, on_warning: Callable[[str], object] =
     if all(os.path.lexists(archive.parent / name) for name in (MANIFEST, f"tenants{ROWS_SUFFIX}")):
         raise ArchiveError(f"{archive.parent} is a backup, and must not get more files. Choose a folder outside it.")
     seen = positions.copy()
-    with unfinished_folder(archive) as folder:
+    with _naming_disk_faults(archive), unfinished_folder(archive) as folder:
         with ExitStack() as files, _open_snapshot(access, on_warning) as (connection, taken_at):
             version = schema_version(connection, access.prefix)
             if connection.execute(HIDDEN_SEQUENCES).fetchone():
@@ -675,7 +687,7 @@ def _skip_columns(chunks: Iterable[bytes], indexes: Container[int]) -> Generator
 def _decompress(path: Path, manifest: Manifest) -> Generator[bytes]:
     """Yield a file's contents, then check its digest again, because it may have changed since `check_files`."""
     sha256, stream = hashlib.sha256(), zlib.decompressobj(GZIP)
-    with path.open("rb") as file, suppress(zlib.error):
+    with _naming_disk_faults(path), path.open("rb") as file, suppress(zlib.error):
         while not stream.eof and (chunk := file.read(CHUNK_BYTES)):
             sha256.update(chunk)
             yield stream.decompress(chunk)
