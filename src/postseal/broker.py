@@ -50,16 +50,19 @@ def check_url(url: str) -> None:
     )
 
 
-class _Denials:
-    """Fails the requests that one connection's permissions forbid. The library would let them time out."""
+class _Requests:
+    """Fails a connection's requests if they are forbidden or the connection closes. The library lets them time out."""
 
     def __init__(self) -> None:
         self.has_denied_subscription = False  # No request can then get a reply.
+        self._is_closed = False
         self._subjects: dict[asyncio.Timeout, str] = {}  # The subject of each request in flight, by its scope.
 
     @asynccontextmanager
     async def watch(self, subject: str) -> AsyncGenerator[None]:
-        """Wrap a request. Raises Denied as soon as the broker denies its subject or a subscription."""
+        """Wrap a request. Raises Denied for its subject or a subscription, and ConnectionClosedError."""
+        from nats.errors import ConnectionClosedError  # noqa: PLC0415
+
         if self.has_denied_subscription:
             raise Denied("subscribe")
         scope = asyncio.timeout(None)
@@ -68,9 +71,11 @@ class _Denials:
             async with scope:
                 yield
         except TimeoutError:
-            if scope.expired():
-                raise Denied("subscribe" if self.has_denied_subscription else "publish") from None
-            raise
+            if not scope.expired():
+                raise
+            if self.has_denied_subscription:
+                raise Denied("subscribe") from None
+            raise (ConnectionClosedError() if self._is_closed else Denied("publish")) from None
         finally:
             del self._subjects[scope]
 
@@ -79,16 +84,24 @@ class _Denials:
         if not (denial := DENIAL.search(message)):
             return None
         self.has_denied_subscription |= not denial["subject"]
-        for scope, subject in self._subjects.items():
-            if denial["subject"] in (None, subject) and not scope.expired():
-                scope.reschedule(0)
+        self._end(denial["subject"])
         return Denied("publish" if denial["subject"] else "subscribe")
+
+    def on_close(self) -> None:
+        """End all requests."""
+        self._is_closed = True
+        self._end(None)
+
+    def _end(self, only_subject: str | None) -> None:
+        for scope, subject in self._subjects.items():
+            if only_subject in (None, subject) and not scope.expired():
+                scope.reschedule(0)
 
 
 def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> "Client":
     from nats.aio.client import Client  # noqa: PLC0415
 
-    denials = _Denials()
+    requests = _Requests()
 
     class GuardedClient(Client):
         """Limits parsing, because a publisher chooses the headers and the library parses them on the event loop.
@@ -109,11 +122,15 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
 
         async def request(self, subject: str, *arguments: Any, **options: Any) -> "Msg":
             try:
-                async with denials.watch(subject):
+                async with requests.watch(subject):
                     return await super().request(subject, *arguments, **options)
             finally:
-                if denials.has_denied_subscription:  # The library subscribes to its inbox only once.
+                if requests.has_denied_subscription:  # The library subscribes to its inbox only once.
                     await close(self)
+
+        async def _close(self, status: int, do_cbs: bool = True) -> None:
+            requests.on_close()
+            await super()._close(status, do_cbs)
 
         async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
             await super()._process_info(info, initial_connection)
@@ -122,7 +139,7 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
 
         async def _process_err(self, err_msg: str) -> None:
             await super()._process_err(err_msg)
-            self._err = denials.on_error(err_msg) or self._err
+            self._err = requests.on_error(err_msg) or self._err
 
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
             status = STATUS_LINE.match(headers or b"")

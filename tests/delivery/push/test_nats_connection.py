@@ -125,6 +125,24 @@ async def test_a_connection_limit_is_named(text: bytes) -> None:
             assert "max_connections" in str((await sender.send(to("nats:orders"))).advice)
 
 
+@pytest.mark.anyio
+async def test_a_publish_fails_as_soon_as_its_connection_closes() -> None:
+    """Regression: after a crash of the broker, the destination stalled for `send_timeout_s`."""
+
+    async def crash(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            writer.write(b'INFO {"server_id":"x","version":"2.9.10","max_payload":1048576,"headers":true}\r\n')
+            await reader.readuntil(b"PING\r\n")
+            writer.write(b"PONG\r\n")
+            await reader.readuntil(b"HPUB")
+
+    async with await asyncio.start_server(crash, "127.0.0.1") as listener:
+        url = f"nats://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+        async with configured_sender(Settings(nats_url=url), 1) as sender:
+            result = await sender.send(to("nats:orders"))
+    assert (result.ours, "the connection was lost" in str(result.advice)) == (True, True)
+
+
 @pytest.mark.parametrize(
     "url",
     [
