@@ -465,12 +465,11 @@ async def test_closed_connection_costs_no_attempt_only_if_the_proxy_fails_too():
             assert (await push("http://127.0.0.1/", proxy=proxy.origin)).ours == ours
 
 
-@pytest.mark.parametrize(("check_status", "is_ours"), [(200, False), (400, False), (501, False), (503, True)])
-async def test_a_refused_tunnel_is_our_fault_if_the_proxy_is_unavailable_for_everything(
-    check_status: int, is_ours: bool
-):
-    async with receiving(response(503), response(check_status)) as proxy:
-        assert (await push("https://127.0.0.1/", proxy=proxy.origin)).ours == is_ours
+@pytest.mark.parametrize("status", [500, 503])
+@pytest.mark.parametrize("check_status", [200, 400, 501, 500, 503])
+async def test_a_refused_tunnel_is_our_fault_if_the_proxy_is_unavailable_for_everything(status: int, check_status: int):
+    async with receiving(response(status), response(check_status)) as proxy:
+        assert (await push("https://127.0.0.1/", proxy=proxy.origin)).ours == (check_status in (500, 503))
 
 
 async def test_proxy_that_fails_on_a_reused_connection_costs_no_attempt():

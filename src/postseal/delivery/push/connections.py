@@ -26,8 +26,8 @@ import structlog
 
 from postseal.delivery.push.addresses import Origin
 from postseal.delivery.push.proxy import (
-    BALANCER_STATUSES,
     PROXY_DOWN,
+    UNREACHABLE_STATUSES,
     ProxyFailed,
     UnexplainedFailure,
     check_proxy_response,
@@ -337,7 +337,7 @@ class Pool:
         except OSError as error:
             # Even a working proxy may close the connection here, so that counts only if the push failed the same way.
             return isinstance(error, type(failure))
-        return isinstance(failure, UnexplainedFailure) and status in BALANCER_STATUSES
+        return isinstance(failure, UnexplainedFailure) and status in UNREACHABLE_STATUSES
 
     async def _probe_proxy(self, proxy: Origin, address: str) -> int:
         """Send a request that the proxy must answer itself (RFC 9110, section 7.6.2). Returns the response's status."""

@@ -458,7 +458,10 @@ def _explain_tls_error(error: ssl.SSLError, *, is_connected: bool) -> str | None
         case ssl.SSLCertVerificationError(verify_code=9):
             return "The certificate is not valid yet. Check the clock of this machine."
         case ssl.SSLCertVerificationError(verify_code=10):
-            return "The certificate has expired. Renew it, or check the clock of this machine."
+            return (
+                "The certificate or one of its authorities has expired. "
+                "Renew it, and check ca_file and the clock of this machine."
+            )
         case ssl.SSLCertVerificationError() if error.verify_code in _UNKNOWN_AUTHORITY:
             return (
                 "The certificate's authority is unknown. "

@@ -25,8 +25,7 @@ _OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|c
 _ROUTE_ERROR = re.compile("ERR_CONNECT_FAIL (101|113)|destination_ip_unroutable")  # ENETUNREACH, EHOSTUNREACH
 _CONNECT_ERROR = re.compile("ERR_(CONNECT_FAIL|CANNOT_FORWARD)|connection_(refused|timeout)|destination_")
 _TRANSFER_ERROR = re.compile("ERR_(READ|WRITE|ZERO_SIZE)_|connection_(terminated|read|write)|http_response_timeout")
-BALANCER_STATUSES = {502, 503, 504}
-_UNREACHABLE_STATUSES = {500, *BALANCER_STATUSES}  # Tinyproxy reports a refused connection with 500.
+UNREACHABLE_STATUSES = {500, 502, 503, 504}  # Tinyproxy reports a refused connection with 500.
 
 
 class ProxyFailed(OSError):
@@ -46,7 +45,7 @@ class ReceiverUnreachable(ReceiverSilent):
 
 
 class UnexplainedFailure(ReceiverUnreachable):
-    """A CONNECT got a plain 502, 503 or 504. That can also come from a load balancer whose proxies are down."""
+    """A CONNECT got a plain 500, 502, 503 or 504. A broken proxy, or its load balancer, can also send these."""
 
 
 class ProxyHasNoRoute(ProxyFailed, ReceiverUnreachable):
@@ -122,10 +121,10 @@ def check_proxy_response(response: Response, origin: Origin) -> None:
     if is_tinyproxy and status == HTTPStatus.BAD_GATEWAY:  # It uses other statuses for a receiver's failures.
         raise ProxyFailed("The proxy cannot reach its upstream proxy. Check the proxy's log and its Upstream setting.")
     names_receiver = _CONNECT_ERROR.match(error) or _TRANSFER_ERROR.match(error)
-    if is_connect and not (names_receiver if error else status in _UNREACHABLE_STATUSES):
+    if is_connect and not (names_receiver if error else status in UNREACHABLE_STATUSES):
         raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). Check the proxy's log.")
     failure = ReceiverUnreachable if is_connect or _CONNECT_ERROR.match(error) else ReceiverSilent
-    if not is_marked and status in BALANCER_STATUSES:
+    if not is_marked and status in UNREACHABLE_STATUSES:
         failure = UnexplainedFailure
     raise failure(f"The proxy gets no response from the receiver (status {status}). Check the URL and the receiver.")
 
