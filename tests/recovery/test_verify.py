@@ -583,6 +583,7 @@ async def test_every_dropped_unique_key_is_reported_with_the_statement_that_rest
         "ALTER TABLE intents DISABLE TRIGGER USER",
         "ALTER TABLE intents ENABLE REPLICA TRIGGER intents_without_policy",
         "DROP TRIGGER intents_without_policy ON intents",
+        "ALTER TABLE holds DISABLE TRIGGER ALL",
     ],
 )
 async def test_an_inactive_trigger_is_reported_with_the_statement_that_restores_it(access: Access, change: str):
@@ -593,6 +594,7 @@ async def test_an_inactive_trigger_is_reported_with_the_statement_that_restores_
         [violation] = (await run_checks(connection)).violations
         await connection.execute("SET LOCAL search_path = pg_catalog")
         await connection.execute(violation.detail.split("`")[1].encode())
+        await connection.execute("SET LOCAL search_path = postseal")
         assert (await run_checks(connection)).holds
 
 

@@ -623,12 +623,23 @@ ACTIVE_TRIGGERS: LiteralString = """
 SELECT relname, tgname FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid
 WHERE relnamespace = 'postseal'::regnamespace AND tgenabled IN ('O', 'A')
 """
+# Internal triggers enforce the foreign keys. An interrupted `pg_restore --disable-triggers` can leave them off.
+WITHOUT_FOREIGN_KEYS: LiteralString = """
+SELECT DISTINCT relname FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid
+WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND tgisinternal
+  AND tgenabled NOT IN ('O', 'A')
+ORDER BY relname
+"""
 
 
 async def find_inactive_triggers(connection: Connection) -> list[str]:
-    """Describe each trigger of the migrations that is missing or disabled, with the remedy."""
+    """Describe each missing or disabled trigger of the migrations, and each table whose foreign keys are disabled."""
     active = await (await connection.execute(ACTIVE_TRIGGERS)).fetchall()
-    return [
+    unchecked = [
+        f"a table's foreign keys are disabled: as a superuser, run `ALTER TABLE postseal.{table} ENABLE TRIGGER ALL`"
+        async for (table,) in await connection.execute(WITHOUT_FOREIGN_KEYS, _listed_tables())
+    ]
+    return unchecked + [
         f"the trigger {name} on table {table} is missing or disabled: as the owner, run"
         f" `SET search_path = postseal; CREATE OR REPLACE {' '.join(definition.split())}`"
         for definition, name, table in re.findall(r"CREATE (TRIGGER (\w+) .*? ON (\w+)[^;]+)", _read_statements())
