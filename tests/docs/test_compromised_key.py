@@ -220,7 +220,9 @@ def test_the_devices_of_a_stolen_fleet_code_are_found_and_shut_out(deployment: A
             )
 
     asyncio.run(flow())
-    _, enrolments, device, _, _ = Operator({"TENANT": "acme", "FLEET": "kiosks", "DEVICE": "intruder"}).run("fleet")
+    operator = Operator({"TENANT": "acme", "FLEET": "kiosks", "DEVICE": "intruder"})
+    _, enrolments, device = operator.run("fleet")
+    operator.run("intruder")
     assert ["account", "kiosks"] in [line.split() for line in device.splitlines()]
     assert [" device intruder " in line for line in enrolments.splitlines()] == [False, True]
     with as_owner(deployment) as owner:

@@ -89,7 +89,7 @@ def target_options(cells: Cells, folder: Path) -> list[str]:
 
 
 async def test_the_source_is_still_read_while_the_target_stalls(cells: Cells, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: after 6 s without a read, the source took the command for frozen, and ended its session."""
+    """Regression: the source ended the session of a command that had stopped reading. A lock simulates a slow disk."""
     monkeypatch.setattr(move, "READ_EVERY_S", 0.001)
     has_sent_all = "SELECT FROM pg_stat_activity WHERE pid = %s AND state = 'idle' AND query LIKE 'COPY%%'"
     monkeypatch.setattr("postseal.recovery.cells.HEARTBEAT_S", 3_600)

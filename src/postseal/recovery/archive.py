@@ -67,14 +67,14 @@ MAX_OBJECT_BYTES = 256 << 20  # A full part has about 20 MB.
 REQUEST_TIMEOUT = timedelta(minutes=2)
 MAX_RETRIES = 4
 UPLOAD_PAUSES_S = (2.0, 10.0)
-"""The library's retries end within a second, and omit an upload's timeouts and conflicts."""
+"""The library retries for only a second, and does not retry an upload after a timeout or a conflict."""
 LISTING_TIMEOUT_S = 900.0  # A faulty storage can return the same page forever.
 TEMPORARY_PREFIX = "postseal-part-"
 ABANDONED_AFTER_S = 3_600.0
 """A younger temporary folder is never removed, because its run may not have locked it yet."""
 OBJECT_CODES = re.compile(r"AccessDenied|InvalidObjectState|KMS\.(?!Throttling)")
 """The lasting S3 errors that can affect a single object."""
-SLOW_LINK = "Each file must arrive within two minutes. On a slow link, use a folder, and copy its files."
+SLOW_LINK = "Each file must arrive within two minutes. On a slow link, archive to a folder and upload that."
 S3_ADVICE = {
     "RequestTimeout": f"Check the network. {SLOW_LINK}",
     "NotImplemented": "Use a storage that supports If-None-Match and SHA-256 checksums in uploads.",
@@ -251,7 +251,7 @@ class Bucket:
         try:
             yield
         except Exception as error:  # noqa: BLE001 - the library also raises built-in exceptions
-            problem = _explain(str(error), is_large=key.endswith(backup.ROWS_SUFFIX))
+            problem = _explain(str(error), is_rows_file=key.endswith(backup.ROWS_SUFFIX))
             kind = ObjectRefused if OBJECT_CODES.match(problem) else StorageError
             raise kind(f"Cannot {action} {self.location}/{key}: {problem}") from None
         except BaseException as error:
@@ -261,7 +261,7 @@ class Bucket:
             raise StorageError(f"Cannot {action} {self.location}/{key}: the S3 client has failed. {advice}") from None
 
 
-def _explain(message: str, *, is_large: bool) -> str:
+def _explain(message: str, *, is_rows_file: bool) -> str:
     """Return the cause and the fix for an error message of the library."""
     if status := re.search(r"status code: (429|50[0234])", message):
         return f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
@@ -276,7 +276,7 @@ def _explain(message: str, *, is_large: bool) -> str:
         return "the storage redirects the request. Check AWS_REGION and AWS_ENDPOINT_URL."
     if "invalid path" in message:
         return "an object's key contains `//`, `/./`, `/../` or a control character. Rename that object."
-    if is_large:  # Earlier requests have worked, so the settings are correct.
+    if is_rows_file:  # Earlier requests have worked, so the settings are correct.
         return f"no usable response in time. Check the network. {SLOW_LINK}"
     return (
         "no usable response in time. Check the network, the certificate, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, "

@@ -62,7 +62,7 @@ from postseal.settings import Settings
 COPY_CHUNK_BYTES = 1024 * 1024
 READ_EVERY_S = 0.5
 MAX_WAITING_CHUNKS = 128
-"""At one chunk every READ_EVERY_S, a move survives a stall of its target for about a minute."""
+"""At one chunk every READ_EVERY_S, a move survives a stall of the target's disk for about a minute."""
 IF_LOST = (
     "If no cell has the tenant, restore its newest backup into a new database. "
     "Repeat later legal holds, revocations and cancellations there, and then start the move."
@@ -565,7 +565,10 @@ async def _read_timeline(cell: Cell) -> int:
 
 
 async def _copy_table(source: Cell, target: Cell, table: str) -> None:
-    """Copy the tenant's rows in chunks. If the target stalls, keep reading slowly, or the source ends its session."""
+    """Copy the tenant's rows in chunks.
+
+    While the target stalls, reading continues slowly. The source would otherwise take the command for frozen.
+    """
     name, chunks = sql.Identifier(table), asyncio.Queue[bytes](MAX_WAITING_CHUNKS)
     read = sql.SQL("COPY (SELECT * FROM {} WHERE tenant = {}) TO STDOUT (HEADER)").format(name, source.tenant)
     write = sql.SQL("COPY {} FROM STDIN (HEADER MATCH)").format(name)
