@@ -200,6 +200,30 @@ def test_an_operator_retries_rejected_events(plane: Plane, device: Device, *, ha
     assert [each["value"] for each in data if "value" in each] == [{"retried": 1}, {"retried": 2}]
 
 
+def test_one_sync_runs_every_retry_even_if_some_change_nothing(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the sync reported `pending 0`, although a later retry had queued an event."""
+    monkeypatch.setattr(report, "REPORT_INTERVAL_S", 3_600.0)
+    for _ in range(4):
+        retry(plane)
+    assert device.sync().pending == device.status().streams[0].pending == 0
+    assert plane.states("sensor") == ["delivered"] * 4
+
+
+def test_a_sync_counts_the_events_that_its_last_upkeep_has_queued(device: Device, monkeypatch: pytest.MonkeyPatch):
+    sync = device._workers.sync
+
+    def find_work(*arguments: Any, **options: Any) -> object:
+        result = sync(*arguments, **options)
+        send(device, 1)
+        device._workers.upkeep.has_found_work = True
+        return result
+
+    monkeypatch.setattr(device._workers, "sync", find_work)
+    assert device.sync().pending == 1
+
+
 def test_a_sync_does_not_download_the_applications_commands(plane: Plane, opened: Opened, tmp_path: Path):
     plane = plane.with_tenant(PROJECT, "zeus")
     plane.enrol(tmp_path / "two", "sensor", PROJECT, "zeus")

@@ -52,6 +52,7 @@ from postseal.sensitive import hides_locals
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
 UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `receive` uploads.
 MAX_CLAIM_SHARE: Final = 0.25  # On a slow link, these empty claims may take only this share of the time.
+MAX_FURTHER_SYNCS: Final = 3  # Per `sync`. Each upkeep can queue events, and the call must end.
 MAX_UPLOADS: Final = 3  # Per `receive`. Commands can arrive during each upload, and the call must end.
 
 T = TypeVar("T")
@@ -218,9 +219,13 @@ class Device:
     def _sync_now(self, retry_for_s: float, stop: threading.Event, needed: set[str] | None = None) -> SyncReport:
         self._workers.syncer.end_pauses()
         result = self._sync(retry_for_s, stop, needed, waits=True)
-        if self._workers.upkeep.has_found_work and not stop.is_set():
+        for _ in range(MAX_FURTHER_SYNCS):
+            if not self._workers.upkeep.has_found_work or stop.is_set():
+                return result
             result.add(retried := self._sync(retry_for_s, stop, needed, waits=True))
             result.pending, result.blocked = retried.pending, retried.blocked
+        # The last upkeep may have queued events after they were counted.
+        result.pending = sum(stream.pending for stream in self.outbox.streams())
         return result
 
     def _sync(

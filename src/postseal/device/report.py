@@ -59,6 +59,10 @@ class Reporter:
         self._problems: list[tuple[str, int, str | None]] = []
         self._had_backlog = False  # In the latest report.
 
+    def make_due(self) -> None:
+        """Send the next report even if nothing has changed."""
+        self._sent_s = -math.inf
+
     def send_if_due(self, stop: threading.Event) -> ReportReceipt | None:
         """Report once a minute, or sooner if the problems have changed or the reported backlog has drained.
 
