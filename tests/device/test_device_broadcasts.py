@@ -97,4 +97,4 @@ def test_a_broadcast_and_its_repeat_name_unknown_devices(commands: Commands, cap
         assert commands.send_many(["sensor", "snesor"], "heartbeat", beat(1), idempotency_key="k").unknown == (
             "snesor",
         )
-    assert "get no command, including snesor" in caplog.text
+    assert "retired devices, such as snesor" in caplog.text
