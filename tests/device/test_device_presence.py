@@ -8,6 +8,7 @@ import time
 from base64 import b64encode
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -209,6 +210,25 @@ def test_one_sync_runs_every_retry_even_if_some_change_nothing(
         retry(plane)
     assert device.sync().pending == device.status().streams[0].pending == 0
     assert plane.states("sensor") == ["delivered"] * 4
+
+
+def test_a_sync_keeps_waiting_for_slow_retries(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: after one slow upkeep, the sync returned while the next one was still queueing events."""
+    clock, receive = SimpleNamespace(monotonic=lambda: 0.0), device._workers._built_ins.receive_built_in
+
+    def receive_slowly(*arguments: Any) -> bool:
+        has_handled, ended_s = receive(*arguments), clock.monotonic() + 10
+        clock.monotonic = lambda: ended_s
+        return has_handled
+
+    monkeypatch.setattr(device._workers._built_ins, "receive_built_in", receive_slowly)
+    monkeypatch.setattr("postseal.device.workers.time", clock)
+    monkeypatch.setattr("postseal.device.workers.MAX_BUILT_INS", 1)
+    for _ in range(3):
+        retry(plane)
+    pending = device.sync().pending
+    assert not device._workers.upkeep.is_running
+    assert (pending, plane.states("sensor")) == (device.status().streams[0].pending, ["delivered"] * 3)
 
 
 def test_a_sync_counts_the_events_that_its_last_upkeep_has_queued(device: Device, monkeypatch: pytest.MonkeyPatch):

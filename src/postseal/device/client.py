@@ -52,7 +52,7 @@ from postseal.sensitive import hides_locals
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
 UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `receive` uploads.
 MAX_CLAIM_SHARE: Final = 0.25  # On a slow link, these empty claims may take only this share of the time.
-MAX_FURTHER_SYNCS: Final = 3  # Per `sync`. Each upkeep can queue events, and the call must end.
+MAX_FURTHER_SYNCS: Final = 2  # After an upkeep has queued events. More could exceed the rate limit for reports.
 MAX_UPLOADS: Final = 3  # Per `receive`. Commands can arrive during each upload, and the call must end.
 
 T = TypeVar("T")
@@ -194,7 +194,7 @@ class Device:
         If batches time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
         A request times out within 40 s, or 70 s after a timeout in an earlier run.
         Repeated timeouts extend that to 4 minutes.
-        At its end, the call waits up to 50 s for a renewal or report.
+        At its end, the call waits up to 50 s for a renewal or report. If these queue events, it syncs up to twice more.
         A large event that timed out gets another attempt of up to 10 minutes.
         If another sync is running, the call succeeds once these events are sent. It raises Busy if the other sync
         sends none of them for `retry_for_s`, or for 30 s if that is longer. It also raises Busy to make way for an

@@ -28,7 +28,7 @@ from postseal.device.system import is_running, start_timer
 from postseal.errors import DeviceError, NotEnrolled, Unreachable
 from postseal.wire.report import ReportReceipt
 
-MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
+MAX_BUILT_INS: Final = 15  # Commands per upkeep. Each takes a report, and the service limits their rate.
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's usual timeout, so that its failure is reported.
 
 
@@ -165,11 +165,11 @@ class _Upkeep:
         return bool(self.thread and self.thread.is_alive())
 
     def wait(self) -> None:
-        """Wait for the running steps, unless an earlier wait was slow."""
+        """Wait for the running steps, unless an earlier wait was slow and its steps had found no work."""
         started_s = time.monotonic()
         if self.thread:
             self.thread.join(self._wait_s)
-        if time.monotonic() - started_s > SLOW_UPKEEP_S:
+        if time.monotonic() - started_s > SLOW_UPKEEP_S and (self.is_running or not self.has_found_work):
             self._wait_s = 0.0  # A process that calls again is long-lived, so the upkeep can finish without a wait.
 
     def _run(self, steps: Sequence[Callable[[], object]], stop: threading.Event) -> None:
