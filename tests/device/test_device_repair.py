@@ -639,6 +639,18 @@ def test_an_event_with_a_flipped_bit_is_never_signed_again(plane: Plane, home: P
         device.outbox.retry(1)
 
 
+def test_a_repair_drops_a_large_event_with_a_page_of_another(home: Path, opened: Opened):
+    """The payload is still valid JSON, so only its checksum shows the damage."""
+    with Device(home) as device:
+        device.send_all([Event("acme.large", {"text": letter * 20_000}) for letter in "xy"])
+    file, body = home / "device.db", 4096 - 4  # An overflow page starts with the number of the next one.
+    file.write_bytes(file.read_bytes().replace(b"x" * body, b"y" * body, 1))
+    scribble(file, 0)
+    device = opened(home)
+    assert [entry.sequence for entry in device.outbox.entries("pending")] == [2]
+    assert "1 waiting events were saved, up to 1 may be lost" in str(device.status().conditions)
+
+
 @pytest.mark.parametrize(
     ("page", "before", "after"),
     [
