@@ -98,7 +98,7 @@ class _Requests:
                 scope.reschedule(0)
 
 
-def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> "Client":
+def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> "Client":  # noqa: C901 - a class
     from nats.aio.client import Client  # noqa: PLC0415
 
     requests = _Requests()
@@ -127,6 +127,13 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
             finally:
                 if requests.has_denied_subscription:  # The library subscribes to its inbox only once.
                     await close(self)
+
+        async def _flush_pending(self, force_flush: bool = False) -> None:
+            task = cast("asyncio.Task[object]", asyncio.current_task())
+            cancellations = task.cancelling()
+            await super()._flush_pending(force_flush)
+            if task.cancelling() > cancellations:  # The library drops a cancellation while its buffer is full.
+                raise asyncio.CancelledError
 
         async def _close(self, status: int, do_cbs: bool = True) -> None:
             requests.on_close()

@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import closing
-from typing import Any
+from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -141,6 +141,31 @@ async def test_a_publish_fails_as_soon_as_its_connection_closes() -> None:
         async with configured_sender(Settings(nats_url=url), 1) as sender:
             result = await sender.send(to("nats:orders"))
     assert (result.ours, "the connection was lost" in str(result.advice)) == (True, True)
+
+
+@pytest.mark.anyio
+async def test_a_request_behind_a_full_buffer_can_be_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the library ignored the cancellation, so the request outlived its connection."""
+    monkeypatch.setattr(broker, "PING_EVERY_S", 3_600)
+    may_close = asyncio.Event()
+
+    async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            writer.write(b'INFO {"server_id":"x","version":"2.9.10","max_payload":67108864}\r\n')
+            await reader.readuntil(b"PING\r\n")
+            writer.write(b"PONG\r\n")
+            await may_close.wait()
+
+    async with await asyncio.start_server(stall, "127.0.0.1") as listener:
+        client = await broker.connect(f"nats://127.0.0.1:{listener.sockets[0].getsockname()[1]}")
+        request = asyncio.create_task(client.request("orders", bytes(32 << 20), timeout=3_600))
+        try:
+            await until_async(cast("Any", client)._transport._io_writer.transport.get_write_buffer_size)
+            request.cancel()
+            await until_async(request.cancelled)
+        finally:
+            may_close.set()
+            await broker.close(client)
 
 
 @pytest.mark.parametrize(
