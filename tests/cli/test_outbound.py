@@ -410,6 +410,16 @@ def test_a_redrive_says_that_a_destination_is_disabled(outbound: Cli, destinatio
     assert outbound("dead-letter", "redrive", "--all", "--yes").text == f"2 redriven. 2 {advice}"
 
 
+def test_a_redrive_says_that_a_device_has_left(outbound: Cli, access: Access, destination: Destination) -> None:
+    enqueued(outbound, "--data", data())
+    destination.end(1, "dead", "deferred")
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET mode = 'pull', url = NULL")
+        add = "INSERT INTO devices (tenant, device, account, left_projects) VALUES ('acme', %s, 'owner-1', '{apollo}')"
+        owner.execute(add, [destination.name])
+    assert "not be sent, because the device has left" in outbound("dead-letter", "redrive", "--all", "--yes").text
+
+
 @pytest.mark.parametrize(
     ("module", "command", "is_change"),
     [

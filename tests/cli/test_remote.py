@@ -319,6 +319,8 @@ def test_a_command_for_a_device_that_has_left_causes_a_warning(
     data = json.dumps(json.loads(send[-1]) | {"kind": send[-2]})
     assert "the device has left" in remote("delivery", "enqueue", tenant, "apollo", "d1", "--data", data).err
     assert "the device has left" in remote("rejected-event", "retry", tenant, "apollo", "d1").err
+    broadcast = ("broadcast", "send", tenant, "apollo", *send[-2:], "--device", "d1")
+    assert "have left this project, such as d1" in remote(*broadcast).err
 
 
 def test_a_missing_signing_key_is_not_reported_as_a_passing_fault(

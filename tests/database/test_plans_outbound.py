@@ -162,7 +162,18 @@ def claim_in(mode: str) -> list[tuple[str, set[str]]]:
 
 
 HOLD = ("holds_pkey", {"tenant"})
-REDRIVEN = [PAYLOAD, HOLD, DESTINATION, SETTLEMENT, PAYLOAD, DELIVERY, REPLACED, HEALTH, HEALTH]
+REDRIVEN = [
+    ("devices_pkey", {"tenant", "device"}),
+    PAYLOAD,
+    HOLD,
+    DESTINATION,
+    SETTLEMENT,
+    PAYLOAD,
+    DELIVERY,
+    REPLACED,
+    HEALTH,
+    HEALTH,
+]
 DEAD = ("settlements_dead", {"tenant", "project", "settled_at", "stream", "sequence"})
 DEAD_BY_CODE = "settlements_dead_by_code"
 DEAD_IN_PERIOD = {"tenant", "project", "settled_at"}

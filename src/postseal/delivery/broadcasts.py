@@ -18,7 +18,7 @@ from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import broadcast_queue, pending
 from postseal.delivery.commands import IS_REPLACED, NO_BROADCAST, ExpiresIn, KindName, ReplaceKey, check_kind
 from postseal.delivery.dead_letters import DISMISS_LISTED
-from postseal.delivery.deliveries import AttemptLimit, check_data, operator_outbox, parse_data
+from postseal.delivery.deliveries import AttemptLimit, check_data, find_left_devices, operator_outbox, parse_data
 from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
@@ -302,6 +302,7 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         replace_key=request.replace_key,
     )
     outbox, tenant = operator_outbox(operator), operator.tenant
+    left = await find_left_devices(operator, request.project, request.devices) if request.devices else []
     accepted = await accept(
         outbox,
         tenant,
@@ -317,6 +318,9 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         operator.warnings.add(
             f"the broadcast skipped unknown or retired devices, such as {', '.join(accepted.unknown)}"
         )
+    if accepted.new and (left := [device for device in left if device not in accepted.unknown]):
+        problem = f"some devices have left this project, such as {', '.join(left)}"
+        operator.warnings.add(f"{problem}: their commands wait until you invite them again")
     if not accepted.new:
         shown = await operator.transact(
             lambda step: describe(step.connection, tenant, request.project, accepted.broadcast, operator.charge)

@@ -301,7 +301,10 @@ REDRIVE_LISTED: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
 ), targets AS MATERIALIZED (
-    SELECT d.tenant, d.stream, d.mode, d.disabled_at
+    SELECT d.tenant, d.stream, d.mode, d.disabled_at IS NOT NULL AS is_disabled, d.mode = 'pull' AND (
+        SELECT d.project = ANY (e.left_projects) FROM devices e
+        WHERE e.tenant = d.tenant AND e.device BETWEEN d.destination AND d.destination ORDER BY e.device LIMIT 1
+    ) AS has_left
     FROM (SELECT DISTINCT tenant, stream FROM found WHERE stream = ANY (%(locked)s::bigint[])) AS f
     CROSS JOIN LATERAL (
         SELECT * FROM destinations d WHERE d.tenant = f.tenant AND d.stream BETWEEN f.stream AND f.stream
@@ -336,7 +339,7 @@ WITH found AS MATERIALIZED (
           AND n.sequence > v.sequence
         ORDER BY n.replace_key, n.sequence LIMIT 1
     ) AS n ON true
-    RETURNING stream, expires_at, code
+    RETURNING stream, code, expires_at <= clock_timestamp() IS TRUE AS is_expired
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, r.number
     FROM (SELECT tenant, stream, count(*) AS number FROM removed GROUP BY tenant, stream) AS r
@@ -346,12 +349,10 @@ WITH found AS MATERIALIZED (
     UPDATE destination_health h SET settled = h.settled - f.number
     FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
-SELECT count(*), (SELECT count(*) FROM ordered), count(*) FILTER (WHERE expires_at <= clock_timestamp()),
-       count(*) FILTER (WHERE code = 'rejected' AND expires_at <= clock_timestamp() IS NOT TRUE),
-       count(*) FILTER (
-           WHERE stream IN (SELECT stream FROM targets WHERE disabled_at IS NOT NULL)
-             AND expires_at <= clock_timestamp() IS NOT TRUE
-       )
+SELECT count(*), (SELECT count(*) FROM ordered), count(*) FILTER (WHERE is_expired),
+       count(*) FILTER (WHERE NOT is_expired AND code = 'rejected'),
+       count(*) FILTER (WHERE NOT is_expired AND stream IN (SELECT stream FROM targets WHERE is_disabled)),
+       count(*) FILTER (WHERE NOT is_expired AND stream IN (SELECT stream FROM targets WHERE has_left))
 FROM queued
 """.replace("{found}", _LISTED + _HAS_PAYLOAD)
 
@@ -414,7 +415,8 @@ class Redriven(Result, omit_defaults=True):
 
     `skipped` counts matches that stay dead. `expired` counts redriven deliveries that are not sent, because they are
     past their expiry or replaced. `rejected` counts redriven commands whose device will repeat its final rejection.
-    `disabled` counts redriven deliveries that wait until their destination is enabled.
+    `disabled` counts redriven deliveries that wait until their destination is enabled. `left` counts redriven commands
+    whose device has left the project.
     """
 
     redriven: int
@@ -422,6 +424,7 @@ class Redriven(Result, omit_defaults=True):
     expired: int = 0
     rejected: int = 0
     disabled: int = 0
+    left: int = 0
 
 
 async def _redrive(connection: Connection, tenant: str, keys: list[tuple[int, int]], budget: int) -> Redriven:
@@ -432,8 +435,8 @@ async def _redrive(connection: Connection, tenant: str, keys: list[tuple[int, in
     values = listed_keys(tenant, keys) | {"budget": budget}
     locked = [stream async for (stream,) in await execute_indexed(connection, LOCK_LISTED, values)]
     cursor = await execute_indexed(connection, REDRIVE_LISTED, values | {"locked": arrays.int8s(locked)})
-    [[redriven, eligible, expired, rejected, disabled]] = await cursor.fetchall()
-    return Redriven(redriven, len(keys) - eligible, expired, rejected, disabled)
+    [[redriven, eligible, expired, rejected, disabled, left]] = await cursor.fetchall()
+    return Redriven(redriven, len(keys) - eligible, expired, rejected, disabled, left)
 
 
 async def redrive_one(
@@ -490,6 +493,8 @@ def _format_redriven(result: Document) -> str:
         hint += f". {rejected} will be dead again, because a rejection is final: send new commands"
     if disabled := result.get("disabled"):
         hint += f". {disabled} will not be sent while the destination is disabled: use `postseal destination enable`"
+    if left := result.get("left"):
+        hint += f". {left} will not be sent, because the device has left the project: invite it again"
     return f"{result['redriven']} redriven{hint}"
 
 

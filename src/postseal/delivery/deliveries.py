@@ -14,6 +14,7 @@ from uuid import UUID, uuid4
 import msgspec
 from msgspec import Meta
 
+from postseal.database import arrays
 from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import pending
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox
@@ -169,15 +170,24 @@ async def enqueue_one(operator: Operator, project: str, item: DeliveryRequest) -
     return _stored(result)
 
 
-HAS_LEFT: LiteralString = """
-SELECT FROM devices WHERE tenant = %(tenant)s AND device = %(device)s AND %(project)s = ANY (left_projects)
+FIND_LEFT: LiteralString = """
+SELECT device FROM devices
+WHERE tenant = %(tenant)s AND device = ANY (%(devices)s::text[]) AND %(project)s = ANY (left_projects)
+ORDER BY device LIMIT 20
 """
+
+
+async def find_left_devices(operator: Operator, project: str, devices: list[str]) -> list[str]:
+    """Return up to 20 of the devices that have left the project.
+
+    Call this before a send. If it failed afterwards, its error would hide that the command is committed.
+    """
+    return await operator.transact(Operator.fetch, str, FIND_LEFT, devices=arrays.texts(devices), project=project)
 
 
 async def try_to_enqueue(operator: Operator, project: str, item: DeliveryRequest) -> Enqueued | NotEnqueued:
     """Sign and enqueue a request, and warn the operator if its destination cannot receive it now."""
-    # This query comes first, because its failure would otherwise hide that the delivery is committed.
-    has_left = await operator.transact(Operator.execute, HAS_LEFT, device=item.destination, project=project)
+    has_left = await find_left_devices(operator, project, [item.destination])
     [result] = await operator_outbox(operator).enqueue(operator.tenant, project, [item], operator.account)
     if isinstance(result, Enqueued):
         _warn_if_disabled(operator, result)
