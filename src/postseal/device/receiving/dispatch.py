@@ -93,7 +93,7 @@ class Handling:
     unstarted: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])
     # The verdicts that `dispatch` is about to return. A signal can end the call before it does.
     verdicts: dict[UUID, str] = field(default_factory=dict[UUID, str])
-    has_ended_in_verification: bool = False  # An exception has ended the call, perhaps in a wait for the key set.
+    is_working_locally: bool = False  # The calling thread handles commands, so a stop says nothing about the network.
     # Guards the waiting results. It is reentrant, because a signal handler takes it in `Receiver.prepare_exit`.
     # The lambda looks up the class late, because gevent may replace it after this import.
     lock: threading.RLock = field(default_factory=lambda: threading.RLock())  # noqa: PLW0108
@@ -159,7 +159,7 @@ class Dispatcher:
             self._conditions.report_error(subject, error, f"{subject} wait")
             raise
         except BaseException:
-            call.has_ended_in_verification = True
+            call.is_working_locally = False  # The call may have ended in a wait for the key set.
             raise
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
         with holding(call.lock):

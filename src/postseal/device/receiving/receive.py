@@ -92,7 +92,6 @@ class _Call(Handling):
     postponed: set[str] = field(default_factory=set[str])  # Skipped projects: a handler crashed or cannot start.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
     may_claim: bool = True
-    has_ended_locally: bool = False  # An exception has ended the call while it handled a claim's commands.
     has_tried_release: bool = False  # A second try would only delay the stop.
     omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
     undecided: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])  # Like `unstarted`, plus running leases.
@@ -274,7 +273,7 @@ class Receiver:
             self._settle_at_next_address()
         except BaseException as error:
             is_interrupted = is_interruption(error)
-            if is_interrupted and not call.has_ended_locally and uptime_s() >= poll_ends_s:
+            if is_interrupted and not call.is_working_locally and uptime_s() >= poll_ends_s:
                 self.report_interruption("a call was stopped")
             raise
         finally:
@@ -689,10 +688,12 @@ class Receiver:
                 raise
         else:
             try:
+                self._call.is_working_locally = True
                 handle_all(leases)
             except BaseException as error:
                 self._save_verdicts(error)
                 raise
+            self._call.is_working_locally = False
         if not self._call.has_threads:
             self._settle({delivery.project for delivery in claim.items})
 
@@ -707,7 +708,6 @@ class Receiver:
 
     def _save_verdicts(self, error: BaseException) -> None:
         """Leave the verdicts to the next call or process, after `error` has ended a call without threads."""
-        self._call.has_ended_locally = not self._call.has_ended_in_verification
         for lease, verdict in self._list_finished():
             self._decide([lease], verdict)
             self._dispatcher.clean_up(lease.delivery, verdict)
