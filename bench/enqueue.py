@@ -13,7 +13,7 @@ import psycopg
 from bench.rig import BATCH, BATCH_CONNECTIONS, Site, publish, site, workspace
 from postseal.registry.signing_keys import write_key
 from postseal.wire import ed25519
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 
 DEVICES = 10_000
 CALLERS = 64

@@ -36,7 +36,7 @@ from bench.rig import (
 )
 from postseal.feed.events import FeedPage
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 
 LOADS = {"batch": (BATCH, BATCH_CONNECTIONS, 140), "single": (1, 64, 3_000)}
 """Envelopes per request, connections, and the most requests per second to prepare."""

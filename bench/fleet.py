@@ -18,7 +18,7 @@ from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import outbox_of
 from postseal.fleet import alerts
 from postseal.fleet.health import DeviceQuery, DeviceStatus, list_devices, show_device
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.registry.devices import DeviceName
 from postseal.registry.operation import Operator
 from postseal.registry.presence import Presence
@@ -68,7 +68,7 @@ async def measure(access: Access) -> dict[str, int]:
     async with Database(access.of(Part.INGEST), prepare=True, size=1) as ingest:
         presence = Presence(ingest)
         for number in range(100_000, 110_000):
-            presence.on_seen(VerifiedIdentity("fleet", "fleet", f"d{number}", Role.DEVICE, "", frozenset()))
+            presence.on_seen(Caller("fleet", "fleet", f"d{number}", Role.DEVICE, "", frozenset()))
         figures["write 10,000 seen"] = await cpu_ms(ingest, presence.flush())
     return figures
 

@@ -22,7 +22,7 @@ from postseal.http import responses
 from postseal.ingest.commit import CommitConnection, decide_entry
 from postseal.ingest.store import Arrival, Group, LockedStream
 from postseal.metrics import Metrics
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey
 from postseal.wire import ed25519
@@ -70,7 +70,7 @@ def check_claims(payload: bytes) -> None:
     """Run the protocol's steps 2 and 4 for a built-in kind."""
     claims = parse_payload(payload)
     claims.route()
-    claims.identities()
+    claims.identifiers()
 
 
 def decide_group(arrivals: list[Arrival]) -> list[Verdict | None]:
@@ -142,10 +142,10 @@ async def stream_of(access: Access, device: Device) -> StreamKey:
 def arrival(device: Device, body: bytes, key: StreamKey) -> Arrival:
     """Return an envelope as it is after checks 1 to 4."""
     envelope = unwrap(body)
-    names = parse_payload(envelope.payload).identities()
+    names = parse_payload(envelope.payload).identifiers()
     hashed = hashlib.sha256(names.idempotency_key.encode()).digest()[:16]
     return Arrival(
-        VerifiedIdentity("bench", "bench", device.name, Role.DEVICE, "bench", frozenset({"main"})),
+        Caller("bench", "bench", device.name, Role.DEVICE, "bench", frozenset({"main"})),
         "main",
         key,
         envelope.keyid,

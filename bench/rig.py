@@ -35,7 +35,7 @@ from postseal.database.pool import conninfo_for
 from postseal.settings import ENVIRONMENT_PREFIX
 from postseal.wire import ed25519
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, canonical_json, sign_payload, wrap
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 
 HERE = Path(__file__).parent
 LOG_KIND = "bench.log-"

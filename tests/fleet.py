@@ -14,12 +14,12 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, connect
 from postseal.database.session import Session
 from postseal.ingest.receive import Inbound
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.registry.operation import Operator
 from postseal.settings import Settings
-from postseal.wire import ed25519, identity
+from postseal.wire import ed25519, proofs
 from postseal.wire.envelope import canonical_json, sign_payload, unwrap, wrap
-from postseal.wire.identity import PlainCredential, generate_credential
+from postseal.wire.proofs import PlainCredential, generate_credential
 
 PEER = "192.0.2.7"
 LIFETIME_S = 3600
@@ -64,12 +64,12 @@ class Device:
 
     def sign(self, path: str, body: bytes, *, seed: bytes | None = None) -> dict[str, str]:
         """Return the signature headers of a POST, with underscores for hyphens. `seed` selects another key."""
-        fields = identity.sign_request(seed or self.seed, method="POST", path=path, body=body)
+        fields = proofs.sign_request(seed or self.seed, method="POST", path=path, body=body)
         return {name.replace("-", "_"): value for name, value in fields.items()}
 
     def inbound(self, body: bytes) -> Inbound:
         """Build an authenticated request from this device."""
-        known = VerifiedIdentity(
+        known = Caller(
             self.tenant, ACCOUNT, self.name, Role.DEVICE, str(self.token.credential_id), frozenset({self.project})
         )
         return Inbound(known, body)

@@ -18,7 +18,7 @@ from postseal.device.identity import Identity
 from postseal.device.network.http import HttpClient
 from postseal.device.sending.outbox import Stream
 from postseal.device.status import _derived_conditions
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 
 pytestmark = pytest.mark.system
 

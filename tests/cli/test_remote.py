@@ -29,7 +29,7 @@ from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 from until import until
 
 

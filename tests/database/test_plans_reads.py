@@ -16,7 +16,7 @@ from postseal.delivery.dead_letters import DeadFilter, DeadLettersQuery, count_d
 from postseal.feed import streams, subscriptions, webhooks
 from postseal.feed.subscriptions import SubscriptionQuery
 from postseal.fleet.health import DeviceQuery, DeviceStatus, list_devices
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.registry.feed import FeedKey
 from postseal.registry.keys import KeysQuery, list_keys
 from postseal.registry.operation import Operation, Operator
@@ -53,7 +53,7 @@ SELECT relname, seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_index
 FROM pg_stat_user_tables t WHERE relname = ANY (%s)
 """
 
-CONSUMER = VerifiedIdentity("acme", "billing", None, Role.CONSUMER, "", frozenset({"apollo"}))
+CONSUMER = Caller("acme", "billing", None, Role.CONSUMER, "", frozenset({"apollo"}))
 FEED = FeedKey("acme", "apollo")
 
 

@@ -33,7 +33,7 @@ from postseal.errors import Unavailable
 from postseal.feed import pusher
 from postseal.ingest.store import BEGIN_GROUP
 from postseal.registry.authentication import TokenVerifier
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 from until import LoopClock, read_until_closed, until, until_async
 
 pytestmark = pytest.mark.anyio

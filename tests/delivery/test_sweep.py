@@ -22,7 +22,7 @@ from postseal.delivery.failover import BEGIN_TIMELINE
 from postseal.delivery.sweep import Counts, Swept, composed_sweep, running_sweep
 from postseal.errors import AdminError, Outcome, Reason, Receipt, Refusal, Unavailable
 from postseal.feed.streams import ClosedRange, ExpiredEnvelope, RetainedEnvelope, read_page
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.registry.fields import Request
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.service.compose import Service, running_service
@@ -93,7 +93,7 @@ async def sweep(access: Access) -> Counts:
 
 async def read(service: Service, device: Device) -> list[RetainedEnvelope | ExpiredEnvelope]:
     """Read as a consumer of the project. These tests never produce a closed range."""
-    known = VerifiedIdentity(device.tenant, ACCOUNT, None, Role.CONSUMER, "c", frozenset({device.project}))
+    known = Caller(device.tenant, ACCOUNT, None, Role.CONSUMER, "c", frozenset({device.project}))
     page = await read_page(service.reads, known, device.project, device.name, after=0, limit=100)
     assert not [item for item in page.items if isinstance(item, ClosedRange)]
     return [item for item in page.items if not isinstance(item, ClosedRange)]

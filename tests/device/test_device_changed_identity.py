@@ -24,7 +24,7 @@ from postseal.device.sending.sender import settle_duplicates
 from postseal.device.storage import repair
 from postseal.device.storage.home import TENANT_VARIABLE, Home
 from postseal.errors import HomeUnusable, NotEnrolled, Unreachable
-from postseal.wire.identity import FLEET_CODE_PREFIX
+from postseal.wire.proofs import FLEET_CODE_PREFIX
 from until import until
 
 

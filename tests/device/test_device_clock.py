@@ -19,7 +19,7 @@ from postseal.device import Device, identity
 from postseal.device.identity import read_identity
 from postseal.device.network import http, responses
 from postseal.device.receiving import receive
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 
 YEAR_S = 365 * 86_400
 YEAR_MS = YEAR_S * 1_000

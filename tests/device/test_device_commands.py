@@ -35,7 +35,7 @@ from postseal.device import Command, Device, DeviceError, EventInvalid, Reject, 
 from postseal.device.sending.events import PendingEvent
 from postseal.device.storage.home import Home
 from postseal.errors import AdminError, Unavailable
-from postseal.registry.authentication import Authenticator, VerifiedIdentity
+from postseal.registry.authentication import Authenticator, Caller
 from postseal.registry.kinds import put_kind
 from until import until, until_async
 
@@ -626,7 +626,7 @@ def test_sender_that_loses_the_project_while_waiting_is_refused(commands: Comman
     command, identify = send(commands), Authenticator.identify
     projects = [frozenset([PROJECT]), frozenset(["gemini"])]
 
-    async def identify_with_next_projects(*arguments: Any) -> VerifiedIdentity:
+    async def identify_with_next_projects(*arguments: Any) -> Caller:
         return replace(await identify(*arguments), projects=projects.pop(0))
 
     monkeypatch.setattr(Authenticator, "identify", identify_with_next_projects)

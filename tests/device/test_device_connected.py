@@ -23,7 +23,7 @@ from postseal.device.network.http import Backoff
 from postseal.device.receiving.receive import Receiver
 from postseal.device.sending import batches
 from postseal.errors import HomeUnusable, NotEnrolled
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 from until import WAIT_LIMIT_S, until
 
 

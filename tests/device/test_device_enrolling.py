@@ -27,7 +27,7 @@ from postseal.limits import Quota
 from postseal.registry.authentication import Authenticator, RateLimited
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire import payload as wire_payload
-from postseal.wire.identity import FLEET_CODE_PREFIX
+from postseal.wire.proofs import FLEET_CODE_PREFIX
 
 SEND = HttpClient.send
 

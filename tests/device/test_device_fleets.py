@@ -50,7 +50,7 @@ from postseal.registry.fleet_codes import (
 from postseal.registry.operation import Operator
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
-from postseal.wire.identity import generate_credential, recovery_code
+from postseal.wire.proofs import generate_credential, recovery_code
 from until import WAIT_LIMIT_S
 
 RECOVERY, REFUSED = "/v1/device/recovery", "enrolment_refused"

@@ -19,7 +19,7 @@ from postseal.device.receiving import claims
 from postseal.device.storage.home import Home
 from postseal.errors import Reason
 from postseal.registry.authentication import Authenticator, RateLimited
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 from until import until
 
 EXPIRE = "UPDATE credentials SET expires_at = now() WHERE tenant = %s"

@@ -29,7 +29,7 @@ from postseal.device.storage.locks import FileLock
 from postseal.device.storage.repair import list_losses
 from postseal.device.storage.store import Store
 from postseal.errors import KeyUnusable, Reason, Refused
-from postseal.wire.identity import FLEET_CODE_PREFIX
+from postseal.wire.proofs import FLEET_CODE_PREFIX
 from until import WAIT_LIMIT_S, until
 
 

@@ -11,7 +11,7 @@ from postseal.device import Device, Event
 from postseal.device.storage import repair
 from postseal.device.storage.home import Home
 from postseal.device.storage.store import Store
-from postseal.wire.identity import FLEET_CODE_PREFIX
+from postseal.wire.proofs import FLEET_CODE_PREFIX
 
 UNKNOWN = Event("acme.unknown", {"text": "x" * 1_000})
 

@@ -31,7 +31,7 @@ from postseal.device.storage.locks import FileLock
 from postseal.device.storage.repair import PAGE, list_losses, record_gaps
 from postseal.errors import NotEnrolled, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 from until import WAIT_LIMIT_S, until
 
 

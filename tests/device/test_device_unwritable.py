@@ -25,7 +25,7 @@ from postseal.errors import RequestLost
 from postseal.registry import kinds
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.registry.kind_schemas import infer_schema
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 from until import WAIT_LIMIT_S, until
 
 pytestmark = pytest.mark.system

@@ -25,7 +25,7 @@ from postseal.consumer import Feed
 from postseal.database.access import Access
 from postseal.device import Device
 from postseal.device.network.http import HttpClient, Session
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 from until import until
 
 pytestmark = pytest.mark.system

@@ -19,7 +19,7 @@ from postseal.cli import ON_DEVICE, program
 from postseal.cli.own_device import parser
 from postseal.database.migrate import LIMIT_APPLICATIONS
 from postseal.fleet.alert_rules import RULES
-from postseal.wire import ed25519, identity
+from postseal.wire import ed25519, proofs
 from postseal.wire.envelope import pae, sign_payload, undecodable_identity, wrap
 from postseal.wire.payload import parse_payload, validate_event
 
@@ -162,7 +162,7 @@ def test_the_section_12_test_vector_is_consistent():
     validate_event(parse_payload(payload))
     signed = sign_payload(payload, seed)
     assert wrap(signed.payload, signed.keyid, signed.signature) == body
-    proof = identity.sign_proof(seed, code="example-code", device="device-01", keyid=signed.keyid, tenant="acme")
+    proof = proofs.sign_proof(seed, code="example-code", device="device-01", keyid=signed.keyid, tenant="acme")
     expected = [
         public_key.hex(),
         ed25519.thumbprint(public_key),
@@ -172,7 +172,7 @@ def test_the_section_12_test_vector_is_consistent():
         pae("http://example.com/HelloWorld", b"hello world").decode(),
         *(base64.urlsafe_b64encode(raw).rstrip(b"=").decode() for raw in (public_key, proof)),
     ]
-    fields = identity.sign_request(seed, method="POST", path="/v1/deliveries/claim", body=b'{"number":1}')
+    fields = proofs.sign_request(seed, method="POST", path="/v1/deliveries/claim", body=b'{"number":1}')
     expected.append("\n".join(f"{name}: {value}" for name, value in fields.items()))
     section = PROTOCOL.split("## 12.")[1]
     assert [text for text in expected if text not in section] == []

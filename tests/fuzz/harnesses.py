@@ -26,11 +26,11 @@ from postseal.ingest.receive import MAX_BATCH_LINES, split_lines
 from postseal.limits import peer_key
 from postseal.registry.devices import code_hash
 from postseal.registry.kind_schemas import read_kinds
-from postseal.wire import ed25519, identity
+from postseal.wire import ed25519, proofs
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES, unwrap, wrap
 from postseal.wire.payload import (
     CustomPayload,
-    Identities,
+    Identifiers,
     Kinds,
     Payload,
     encode_payload,
@@ -94,7 +94,7 @@ def payload(raw: bytes) -> None:
         opened.route.project,
         opened.route.producer,
     )
-    assert identities == Identities(
+    assert identities == Identifiers(
         event_id=opened.event_id, idempotency_key=opened.idempotency_key, sequence=opened.sequence
     )
 
@@ -227,7 +227,7 @@ def enrol(raw: bytes) -> None:
     if public is None or proof is None:
         return
     assert (len(public), len(proof)) == (ed25519.PUBLIC_KEY_BYTES, ed25519.SIGNATURE_BYTES)
-    assert not identity.verify_proof(public, proof, code=wanted.code, device="d", keyid="k", tenant="t")
+    assert not proofs.verify_proof(public, proof, code=wanted.code, device="d", keyid="k", tenant="t")
 
 
 HARNESSES: dict[str, Callable[[bytes], None]] = {

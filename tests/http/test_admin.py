@@ -13,7 +13,7 @@ from test_enrolments import base64url
 from fleet import Device, as_owner, enrol, issue
 from postseal.http.routing import MAX_BODY_BYTES
 from postseal.wire import ed25519
-from postseal.wire.identity import sign_proof
+from postseal.wire.proofs import sign_proof
 from until import until, waits_for_lock
 
 ADMIN = "/v1/admin"

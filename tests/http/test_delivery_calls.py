@@ -19,7 +19,7 @@ from postseal.database.access import Access
 from postseal.errors import Refused
 from postseal.http.delivery import NewCommand, SenderEndpoints
 from postseal.http.routing import decode_body
-from postseal.registry.authentication import VerifiedIdentity
+from postseal.registry.authentication import Caller
 from postseal.wire import ed25519
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, unwrap, wrap
 
@@ -645,7 +645,7 @@ def test_a_sender_revoked_before_the_commit_queue_is_refused(
 ) -> None:
     parse = SenderEndpoints._parse
 
-    def revoke_and_parse(endpoints: SenderEndpoints, caller: VerifiedIdentity, *arguments: Any) -> Any:
+    def revoke_and_parse(endpoints: SenderEndpoints, caller: Caller, *arguments: Any) -> Any:
         with as_owner(publisher.site.access) as owner:
             owner.execute("UPDATE credentials SET revoked_at = now() WHERE tenant = %s", [caller.tenant])
         endpoints._service.authenticator._verified._values.clear()

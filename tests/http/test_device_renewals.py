@@ -17,7 +17,7 @@ from postseal.http.device import RATE
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.identity import PlainCredential, generate_credential, parse_credential, sign_proof
+from postseal.wire.proofs import PlainCredential, generate_credential, parse_credential, sign_proof
 
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
 OVERLAP_H = 2

@@ -23,7 +23,7 @@ from postseal.registry import enrolment
 from postseal.registry.devices import new_code
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.identity import generate_credential, recovery_code, sign_proof
+from postseal.wire.proofs import generate_credential, recovery_code, sign_proof
 from until import until
 
 BURST = 8

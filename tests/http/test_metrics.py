@@ -32,7 +32,7 @@ from postseal.registry import authentication
 from postseal.service import backlog
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 from until import until
 
 Series = dict[str, float]

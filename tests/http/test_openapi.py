@@ -53,9 +53,9 @@ from postseal.limits import Rate
 from postseal.registry import authentication
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.operation import load_operations
-from postseal.wire import ed25519, identity
+from postseal.wire import ed25519, proofs
 from postseal.wire.envelope import wrap
-from postseal.wire.identity import generate_credential, recovery_code
+from postseal.wire.proofs import generate_credential, recovery_code
 
 CHECKS = [
     not_a_server_error,
@@ -88,7 +88,7 @@ class World:
         if credential == self.credentials["device"] and case.method == "POST":
             prepared = requests.Request(**case.as_transport_kwargs(base_url="http://test")).prepare()
             body = prepared.body if isinstance(prepared.body, bytes) else (prepared.body or "").encode()
-            headers |= identity.sign_request(self.device.seed, method="POST", path=case.path, body=body)
+            headers |= proofs.sign_request(self.device.seed, method="POST", path=case.path, body=body)
         return case.call_and_validate(base_url=f"http://127.0.0.1:{self.site.port}", headers=headers, checks=CHECKS)
 
 

@@ -19,15 +19,15 @@ from postseal.registry.authentication import (
     CACHE_TTL_S,
     MIN_CACHED_S,
     Authenticator,
+    Caller,
     Role,
     TokenVerifier,
-    VerifiedIdentity,
 )
 from postseal.registry.operation import record_event
 from postseal.service.compose import running_service
 from postseal.service.status import Readiness
 from postseal.settings import Settings
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 
 pytestmark = pytest.mark.anyio
 
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.anyio
 class Outage:
     """A verifier whose database is unavailable."""
 
-    async def verify(self, credential: str) -> VerifiedIdentity | None:
+    async def verify(self, credential: str) -> Caller | None:
         """Fail as unavailable."""
         raise Unavailable(f"no answer for a credential of {len(credential)} characters")
 
@@ -50,8 +50,8 @@ async def test_database_outage_uses_no_permits():
 
 async def test_a_hanging_verifier_does_not_lock_a_credential_out(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.registry.authentication.VERIFY_TIMEOUT_S", 0.01)
-    identity = VerifiedIdentity("acme", "partner", None, Role.SENDER, "partner-1", frozenset())
-    hanging, answered = asyncio.Future[VerifiedIdentity](), asyncio.Future[VerifiedIdentity]()
+    identity = Caller("acme", "partner", None, Role.SENDER, "partner-1", frozenset())
+    hanging, answered = asyncio.Future[Caller](), asyncio.Future[Caller]()
     answered.set_result(identity)
     authenticator = Authenticator(Mock(verify=Mock(side_effect=[hanging, answered])), Rate(1, 3), lambda: 0.0)
     with pytest.raises(Unavailable, match="did not respond"):
@@ -108,11 +108,11 @@ class Once:
 
     revoked = False
 
-    async def verify(self, credential: str) -> VerifiedIdentity | None:
+    async def verify(self, credential: str) -> Caller | None:
         """Accept `good`."""
         if self.revoked or credential != "good":
             return None
-        return VerifiedIdentity("acme", "ops", "d1", Role.DEVICE, "id", frozenset({"apollo"}))
+        return Caller("acme", "ops", "d1", Role.DEVICE, "id", frozenset({"apollo"}))
 
 
 async def test_flood_from_a_shared_address_blocks_no_known_device():
@@ -141,7 +141,7 @@ async def test_concurrent_repeats_of_a_refused_credential_leave_room_for_unknown
         await authenticator.identify("192.0.2.1", "revoked")
     requests = [authenticator.identify("192.0.2.1", credential) for credential in [*["revoked"] * 100, "good"]]
     *_, last = await asyncio.gather(*requests, return_exceptions=True)
-    assert isinstance(last, VerifiedIdentity)
+    assert isinstance(last, Caller)
 
 
 async def test_flood_from_a_shared_address_only_delays_unknown_devices():
@@ -164,14 +164,14 @@ class OneAtATime:
     asked = 0
     busy = False
 
-    async def verify(self, credential: str) -> VerifiedIdentity | None:
+    async def verify(self, credential: str) -> Caller | None:
         """Accept any credential."""
         assert not self.busy
         self.asked += 1
         self.busy = True
         await asyncio.sleep(0)
         self.busy = False
-        return VerifiedIdentity("acme", "ops", None, Role.OPERATOR, credential, frozenset({"apollo"}))
+        return Caller("acme", "ops", None, Role.OPERATOR, credential, frozenset({"apollo"}))
 
 
 async def test_many_requests_of_one_operator_use_one_connection():
@@ -190,12 +190,12 @@ class Slow:
         self.role = role
         self.answers: list[asyncio.Future[bool]] = []
 
-    async def verify(self, credential: str) -> VerifiedIdentity | None:
+    async def verify(self, credential: str) -> Caller | None:
         """Accept or reject according to the next result."""
         answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.answers.append(answer)
         known = await answer
-        return VerifiedIdentity("acme", "ops", None, self.role, credential, frozenset({"apollo"})) if known else None
+        return Caller("acme", "ops", None, self.role, credential, frozenset({"apollo"})) if known else None
 
 
 async def run_pending() -> None:
@@ -322,8 +322,8 @@ async def test_identities_with_many_projects_take_more_of_the_cache():
     projects = frozenset(map(str, range(1000)))
 
     class Wide:
-        async def verify(self, credential: str) -> VerifiedIdentity:
-            return VerifiedIdentity("acme", "a", None, Role.SENDER, credential, projects)
+        async def verify(self, credential: str) -> Caller:
+            return Caller("acme", "a", None, Role.SENDER, credential, projects)
 
     authenticator = Authenticator(Wide(), Rate(per_s=1, burst=3), lambda: 0.0)
     for number in range(300):

@@ -25,8 +25,8 @@ from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, canonical_json, sign_payload, unwrap, wrap
-from postseal.wire.identity import PlainCredential, generate_credential
 from postseal.wire.payload import validate_event
+from postseal.wire.proofs import PlainCredential, generate_credential
 
 pytestmark = pytest.mark.anyio
 

@@ -29,7 +29,7 @@ from postseal.ingest.store import Entry
 from postseal.service.compose import Service
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap, wrap
-from postseal.wire.identity import PlainCredential, generate_credential
+from postseal.wire.proofs import PlainCredential, generate_credential
 
 pytestmark = pytest.mark.anyio
 

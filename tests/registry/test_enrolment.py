@@ -11,7 +11,7 @@ from fleet import as_owner, issue, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.errors import AdminError, Reason, Refused
-from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role, TokenVerifier
 from postseal.registry.credentials import (
     CredentialFilter,
     CredentialName,
@@ -30,7 +30,7 @@ from postseal.registry.tenants import NewProject, NewTenant, create_project, cre
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.identity import generate_credential, sign_proof
+from postseal.wire.proofs import generate_credential, sign_proof
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
@@ -104,7 +104,7 @@ async def invited(applicant: Applicant, *projects: str, **options: Any) -> str:
     return (await invite_device(applicant.operator, invitation)).code
 
 
-async def identity_of(access: Access, credential: str) -> VerifiedIdentity | None:
+async def identity_of(access: Access, credential: str) -> Caller | None:
     """Return the identity of a credential."""
     async with Database(access.of(Part.INGEST), prepare=True, size=1) as ingest:
         return await TokenVerifier(ingest).verify(credential)
@@ -227,7 +227,7 @@ async def test_a_device_keeps_only_its_newest_expired_credentials(
     await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
 
 
-async def recover_after_expiry(applicant: Applicant) -> VerifiedIdentity | None:
+async def recover_after_expiry(applicant: Applicant) -> Caller | None:
     """Let all credentials expire, and return the identity of a recovered one."""
     execute(applicant.access, "UPDATE credentials SET expires_at = now()")
     token = generate_credential()

@@ -13,7 +13,7 @@ from postseal.errors import AdminError, Refused, Unavailable
 from postseal.feed.subscriptions import NewSubscription, create_subscription
 from postseal.fleet.health import DeviceQuery, DeviceStatus, list_devices
 from postseal.registry import feed
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.registry.credentials import list_credentials
 from postseal.registry.devices import DeviceName, list_invitations
 from postseal.registry.fields import MAX_PROJECTS
@@ -53,7 +53,7 @@ async def test_a_device_in_all_projects_is_listed(operator: Operator, status: De
 
 
 async def test_a_device_in_all_projects_can_report(access: Access):
-    caller = VerifiedIdentity("acme", "gateway", "gateway", Role.DEVICE, "", frozenset(PROJECTS))
+    caller = Caller("acme", "gateway", "gateway", Role.DEVICE, "", frozenset(PROJECTS))
     report = DeviceReport("1", "a", [OutboxReport(project, 1, 0, 0) for project in PROJECTS])
     async with Database(access.of(Part.INGEST), prepare=True, size=1) as database:
         await Presence(database).store_report(caller, report)

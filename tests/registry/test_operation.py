@@ -15,7 +15,7 @@ from postseal.registry.fields import AuditReason, ProjectFilter, Request
 from postseal.registry.operation import Operator, load_operations, operation
 from postseal.registry.retention import NewHold, place_hold
 from postseal.settings import Settings
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 
 pytestmark = pytest.mark.anyio
 

@@ -68,7 +68,7 @@ def test_2a_a_non_object_is_envelope_malformed(payload: bytes):
 def test_2a_huge_numbers_are_valid_json(number: bytes):
     """Later steps reject them, each with its own reason."""
     payload = canonical(sample()).replace(b'"sequence":1', b'"sequence":' + number)
-    assert reason_of(lambda: parse_payload(payload).identities()) is Reason.IDENTITY_OUT_OF_BOUNDS
+    assert reason_of(lambda: parse_payload(payload).identifiers()) is Reason.IDENTITY_OUT_OF_BOUNDS
     assert reason_of(lambda: open_payload(payload)) is Reason.PAYLOAD_INVALID
 
 
@@ -88,7 +88,7 @@ def test_2b_a_missing_or_non_object_route_is_out_of_bounds(payload: dict[str, An
 @pytest.mark.parametrize(("value", "rule"), [(0, "expected a whole number >= 1"), ("s3cret", "expected a whole")])
 def test_an_invalid_sequence_names_the_rule_but_not_the_value(value: object, rule: str):
     with pytest.raises(Refused, match=f"sequence is invalid: {rule}") as caught:
-        parse_payload(canonical(changed("sequence", value))).identities()
+        parse_payload(canonical(changed("sequence", value))).identifiers()
     assert "s3cret" not in caught.value.detail
 
 
@@ -100,7 +100,7 @@ def test_2b_any_strings_are_a_route():
 
 
 def test_2d_identities_are_parsed_into_types():
-    identities = parse_payload(canonical(sample())).identities()
+    identities = parse_payload(canonical(sample())).identifiers()
     assert identities.event_id == UUID(UUID_TEXT)
     assert identities.idempotency_key == "heartbeat:1"
     assert identities.sequence == 1

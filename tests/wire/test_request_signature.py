@@ -5,7 +5,7 @@ import hashlib
 
 import pytest
 
-from postseal.wire import ed25519, identity
+from postseal.wire import ed25519, proofs
 
 SEED = bytes(range(32))
 PUBLIC = ed25519.public_key(SEED)
@@ -33,12 +33,12 @@ def headers(parameters: str, *, label: str = "sig1", covered: str = COMPONENTS) 
 
 def test_request_signing_follows_rfc_9421():
     """The key id is the only parameter."""
-    signed = identity.sign_request(SEED, **REQUEST)
+    signed = proofs.sign_request(SEED, **REQUEST)
     assert {name.lower(): value for name, value in signed.items()} == headers(f';keyid="{KEYID}"')
 
 
 def test_a_signature_is_bound_to_method_path_body_and_key():
-    signature = identity.parse_signature(headers(f';keyid="{KEYID}"'))
+    signature = proofs.parse_signature(headers(f';keyid="{KEYID}"'))
     assert signature.keyid == KEYID
     assert signature.verify(PUBLIC, **REQUEST)
     for change in ({"method": "PUT"}, {"path": "/v1/deliveries/settle"}, {"body": b'{"number":2}'}):
@@ -55,7 +55,7 @@ def test_a_signature_is_bound_to_method_path_body_and_key():
 )
 def test_extra_signature_parameters_are_accepted(parameters: str):
     """A timestamp parameter is not checked against the clock."""
-    assert identity.parse_signature(headers(parameters, label="postseal")).verify(PUBLIC, **REQUEST)
+    assert proofs.parse_signature(headers(parameters, label="postseal")).verify(PUBLIC, **REQUEST)
 
 
 @pytest.mark.parametrize(
@@ -75,4 +75,4 @@ def test_extra_signature_parameters_are_accepted(parameters: str):
 )
 def test_unsupported_signature_formats_are_rejected(fields: dict[str, str]):
     with pytest.raises(ValueError, match=r"signature|missing"):
-        identity.parse_signature(fields)
+        proofs.parse_signature(fields)

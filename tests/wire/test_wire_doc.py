@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 from wire_samples import open_payload
 
-from postseal.wire import ed25519, identity
+from postseal.wire import ed25519, proofs
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, unwrap, wrap
 from postseal.wire.payload import Route, payload_schema
 
@@ -91,7 +91,7 @@ def test_the_enrolment_recipe_creates_a_valid_proof(tmp_path: Path):
     ed25519.check_public_key(public)
     keyid = ed25519.thumbprint(public)
     claim = {"code": "c0de", "device": "device-01", "keyid": keyid, "tenant": "acme"}
-    assert identity.verify_proof(public, unpadded(sent["proof"]), **claim)
+    assert proofs.verify_proof(public, unpadded(sent["proof"]), **claim)
     assert (tmp_path / "key.pem").stat().st_mode & 0o077 == 0
 
 
@@ -100,7 +100,7 @@ def test_the_request_recipe_signs_like_the_device(tmp_path: Path):
     (tmp_path / "key.pem").write_bytes(ed25519.seed_to_pem(seed))
     arguments = run("openssl-request", tmp_path, CREDENTIAL="token", CALL="/v1/deliveries/claim", BODY=body)
     assert arguments[-1] == "http://stub.invalid/v1/deliveries/claim"
-    fields = identity.sign_request(seed, method="POST", path="/v1/deliveries/claim", body=body.encode())
+    fields = proofs.sign_request(seed, method="POST", path="/v1/deliveries/claim", body=body.encode())
     assert {f"{name}: {value}" for name, value in fields.items()} < set(arguments)
     assert body in arguments
 

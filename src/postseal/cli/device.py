@@ -17,7 +17,7 @@ from postseal.registry.devices import NewInvitation, invite_device
 from postseal.registry.enrolment import Enrolled, enrol
 from postseal.registry.operation import Operator
 from postseal.wire import ed25519
-from postseal.wire.identity import sign_proof
+from postseal.wire.proofs import sign_proof
 
 Account = Annotated[str | None, Option(metavar="ACCOUNT", help="The account of a new device; by default its own id.")]
 AddKey = Annotated[bool, Option("--add-key", help="Enrol a device again. Name all of its projects.")]

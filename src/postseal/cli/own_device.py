@@ -51,7 +51,7 @@ from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid
 from postseal.private_files import exists, open_private
 from postseal.stdio import discard_stdout, exit_after_signal
 from postseal.wire.envelope import RepeatedMember, require_unique
-from postseal.wire.identity import FLEET_CODE_PREFIX
+from postseal.wire.proofs import FLEET_CODE_PREFIX
 
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.

@@ -16,7 +16,7 @@ from nacl.secret import SecretBox
 
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
 from postseal.errors import AdminError, Reason, Refused
-from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity, require_role
+from postseal.registry.authentication import Authenticator, Caller, Role, require_role
 from postseal.registry.devices import refuse_reserved
 from postseal.registry.fields import Id, Request, Result, SecretResult, doc
 from postseal.registry.operation import NONCE_LIFETIME, Operator, operation, record_event
@@ -44,10 +44,10 @@ class Grant(Struct, frozen=True):
     has_all_projects: bool = True
 
     @property
-    def caller(self) -> VerifiedIdentity:
-        """The identity for the rate limit and the audit log."""
+    def caller(self) -> Caller:
+        """The caller for the rate limit and the audit log."""
         tenant, projects = self.tenant or UNKNOWN_TENANT, frozenset(self.projects or ())
-        return VerifiedIdentity(tenant, self.account, None, Role.OPERATOR, self.credential_id, projects)
+        return Caller(tenant, self.account, None, Role.OPERATOR, self.credential_id, projects)
 
 
 INSERT: LiteralString = """
@@ -121,9 +121,7 @@ class Sessions:
         await self._database.transact(use_link, tenant=grant.tenant)
         return cookie
 
-    async def start_with_credential(
-        self, caller: VerifiedIdentity, credential: str, *, write: bool, read_payloads: bool
-    ) -> str:
+    async def start_with_credential(self, caller: Caller, credential: str, *, write: bool, read_payloads: bool) -> str:
         """Start a session for the operator whom `credential` has identified, and return its cookie."""
         self._authenticator.take_permits(caller, SIGN_IN_PERMITS)
         require_role(caller, Role.OPERATOR)

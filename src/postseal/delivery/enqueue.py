@@ -69,7 +69,7 @@ from postseal.wire.payload import (
     PROTOCOL,
     SCHEMA_VERSION,
     EncodedPayload,
-    Identities,
+    Identifiers,
     Kind,
     Kinds,
     ParsedPayload,
@@ -672,7 +672,7 @@ def check_and_encode(request: DeliveryRequest) -> tuple[bytes, bytes]:
 
 def _read_address(
     parsed: ParsedPayload, tenant: str, project: str, idempotency_key: str | None
-) -> tuple[str, Identities, str | None]:
+) -> tuple[str, Identifiers, str | None]:
     """Compare the payload with the request. Returns the destination, the identifiers and the kind, still unverified."""
     route = parsed.route()
     if (route.tenant, route.project) != (tenant, project):
@@ -683,7 +683,7 @@ def _read_address(
     audience = members["route"].get("audience")
     if not isinstance(audience, str) or not ID.fullmatch(audience):
         raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "route.audience must be the name of a destination")
-    ids = parsed.identities()
+    ids = parsed.identifiers()
     if idempotency_key not in (None, ids.idempotency_key):
         raise Refused(
             Reason.REQUEST_INVALID, "Idempotency-Key differs from the payload's idempotencyKey: use one value"

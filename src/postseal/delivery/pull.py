@@ -25,7 +25,7 @@ from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lea
 from postseal.delivery.reports import Reports
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.limits import Cache, Rate, RateLimiter
-from postseal.registry.authentication import RateLimited, VerifiedIdentity
+from postseal.registry.authentication import Caller, RateLimited
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.tasks import Waiters
@@ -239,7 +239,7 @@ class PullQueue:
 
         await self._database.transact(advance, tenant=number.tenant)
 
-    async def delay_repeat(self, caller: VerifiedIdentity, wait_s: float) -> None:
+    async def delay_repeat(self, caller: Caller, wait_s: float) -> None:
         """Let the first copy of a claim respond first, because a gateway may send two and use the earlier response.
 
         The second copy must not lease in its place: it may be a replay.
@@ -248,7 +248,7 @@ class PullQueue:
             if waiter.may_wait:
                 await waiter.wait(min(wait_s, MAX_REPEAT_WAIT_S) + REPEAT_DELAY_S)
 
-    async def find_destinations(self, caller: VerifiedIdentity) -> PullDestinations:
+    async def find_destinations(self, caller: Caller) -> PullDestinations:
         """Return the device's destinations. The result can be CACHE_TTL_S old."""
 
         async def read(connection: Connection) -> PullDestinations:
@@ -266,7 +266,7 @@ class PullQueue:
         return destinations
 
     async def find_leases(
-        self, caller: VerifiedIdentity, token: UUID, *, with_answered: bool = False
+        self, caller: Caller, token: UUID, *, with_answered: bool = False
     ) -> list[tuple[Lease, float]]:
         """Return the device's running leases with this token, and their remaining seconds.
 
@@ -282,7 +282,7 @@ class PullQueue:
 
         return await self._database.transact(read, tenant=caller.tenant)
 
-    async def renew_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[str, str, int]]:
+    async def renew_leases(self, caller: Caller, token: UUID) -> list[tuple[str, str, int]]:
         """Restart the leases with this token. Return the delivery, project and attempt of each. Raises RateLimited."""
         self._take_permit(caller)
         parameters = await self._lease_parameters(caller, token)
@@ -294,7 +294,7 @@ class PullQueue:
 
     async def claim(
         self,
-        caller: VerifiedIdentity,
+        caller: Caller,
         number: ClaimNumber,
         *,
         limit: int = MAX_CLAIMED,
@@ -323,7 +323,7 @@ class PullQueue:
                     return leases
                 await waiter.wait(min(remaining_s, POLL_INTERVAL_S * _random.uniform(0.75, 1)))
 
-    async def settle(self, caller: VerifiedIdentity, items: Sequence[PullSettlement]) -> list[bool]:
+    async def settle(self, caller: Caller, items: Sequence[PullSettlement]) -> list[bool]:
         """Settle leases. Return for each item whether it took effect; the others are fenced.
 
         If two items name the same lease, the first counts. After Unavailable the call is safe to repeat.
@@ -373,12 +373,12 @@ class PullQueue:
         self._reports.flush()
         self._waiters.end()
 
-    def _take_permit(self, caller: VerifiedIdentity) -> None:
+    def _take_permit(self, caller: Caller) -> None:
         quota = self._limiter.take(f"{caller.tenant}/{caller.device}/sync-delivery")
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
 
-    async def _lease_parameters(self, caller: VerifiedIdentity, token: UUID) -> dict[str, Any]:
+    async def _lease_parameters(self, caller: Caller, token: UUID) -> dict[str, Any]:
         """Return the parameters of FIND_LEASES and RENEW_LEASES."""
         streams = list((await self.find_destinations(caller)).streams.values())
         parameters = {"tenant": caller.tenant, "device": caller.device, "streams": streams, "token": token}
@@ -386,7 +386,7 @@ class PullQueue:
 
     async def _claim(
         self,
-        caller: VerifiedIdentity,
+        caller: Caller,
         skip: set[str],
         deadline_s: float,
         lease: Callable[[Sequence[int]], Awaitable[tuple[Claimed, dict[UUID, bool]]]],

@@ -58,9 +58,9 @@ from postseal.errors import (
 )
 from postseal.private_files import exists, replace_private
 from postseal.sensitive import hides_locals
-from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 from postseal.wire.payload import ID
+from postseal.wire.proofs import FLEET_CODE_PREFIX
 
 RATE_LIMIT_WAIT_S = 300.0
 OUTAGE_WAIT_S = 30.0  # A failed first connection is not repeated, because the URL may be wrong.

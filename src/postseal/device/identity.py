@@ -41,7 +41,7 @@ from postseal.errors import (
     Unreachable,
 )
 from postseal.wire.envelope import to_base64url
-from postseal.wire.identity import PlainCredential, generate_credential, parse_credential, recovery_code
+from postseal.wire.proofs import PlainCredential, generate_credential, parse_credential, recovery_code
 
 NO_NEW_CREDENTIAL: Final = "the service does not accept this device's credential, and the device cannot get a new one"
 RECOVERY_PATH: Final = "/v1/device/recovery"

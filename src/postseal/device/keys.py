@@ -29,7 +29,7 @@ from postseal.errors import (
 from postseal.private_files import NotPrivate, exists, make_private_folder, open_private, read_private, write_private
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae, to_base64url
-from postseal.wire.identity import sign_proof
+from postseal.wire.proofs import sign_proof
 
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"

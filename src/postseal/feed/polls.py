@@ -17,7 +17,7 @@ from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, abort
 from postseal.errors import Unavailable
 from postseal.ingest.store import Group
 from postseal.logs import log_error, logging_errors
-from postseal.registry.authentication import VerifiedIdentity, caller_key
+from postseal.registry.authentication import Caller, caller_key
 from postseal.registry.feed import FeedKey, read_heads
 from postseal.rules.stream import StreamKey
 from postseal.tasks import Waiter, Waiters, in_background, wait_until_set
@@ -58,7 +58,7 @@ class LongPolls:
         return in_background(self._run(), self._send(), self._listen())
 
     @contextmanager
-    def register(self, source: StreamKey | FeedKey, after: int, caller: VerifiedIdentity) -> Generator[Waiter]:
+    def register(self, source: StreamKey | FeedKey, after: int, caller: Caller) -> Generator[Waiter]:
         """Register a reader until the block ends. It is woken when the source passes `after`."""
         topic = _topic(source)
         try:

@@ -13,7 +13,7 @@ from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.feed.events import EncodedEnvelope, read_stored
 from postseal.registry import streams
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.registry.fields import Result, milliseconds
 from postseal.registry.keys import ACCEPT_UNTIL_NOW, STATE_NOW
 from postseal.registry.operation import out_of_scope
@@ -24,9 +24,7 @@ PAGE_PAYLOAD_BYTES = 256 * 1024
 """A page ends with the envelope that brings its payloads to this size."""
 
 
-async def read_streams(
-    database: Database, caller: VerifiedIdentity, project: str, *, after: str, limit: int
-) -> list[Stream]:
+async def read_streams(database: Database, caller: Caller, project: str, *, after: str, limit: int) -> list[Stream]:
     """Return up to `limit` streams, ordered by producer and starting after the producer `after`."""
     if caller.role is Role.DEVICE:
         own = caller.device or ""
@@ -39,7 +37,7 @@ async def read_streams(
     return await database.transact(work, tenant=caller.tenant)
 
 
-async def read_stream(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> Stream:
+async def read_stream(database: Database, caller: Caller, project: str, producer: str) -> Stream:
     """Return one stream with its cursor."""
     if caller.role is Role.DEVICE and producer != caller.device:
         raise out_of_scope()
@@ -89,7 +87,7 @@ ORDER BY sequence LIMIT %s
 
 async def read_page(
     database: Database,
-    caller: VerifiedIdentity,
+    caller: Caller,
     project: str,
     producer: str,
     *,
@@ -149,7 +147,7 @@ ORDER BY k.registered_at, k.keyid
 """.replace("{state}", STATE_NOW).replace("{accept_until}", ACCEPT_UNTIL_NOW)
 
 
-async def read_keys(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> list[ProducerKey]:
+async def read_keys(database: Database, caller: Caller, project: str, producer: str) -> list[ProducerKey]:
     """Return the public keys that verify a producer's envelopes, including removed keys, oldest first."""
 
     async def work(connection: Connection) -> list[ProducerKey]:
@@ -170,7 +168,7 @@ async def read_keys(database: Database, caller: VerifiedIdentity, project: str, 
     return await database.transact(work, tenant=caller.tenant)
 
 
-async def _find(connection: Connection, caller: VerifiedIdentity, project: str, producer: str) -> Stream:
+async def _find(connection: Connection, caller: Caller, project: str, producer: str) -> Stream:
     """Set the planner's options for the rest of the transaction, and return the stream."""
     await connection.execute(f"SELECT {SET_PLANS}")
     stream = await streams.find(connection, caller.tenant, project, producer)

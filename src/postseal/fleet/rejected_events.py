@@ -12,7 +12,7 @@ from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued
 from postseal.delivery.pending import admin_paths
 from postseal.delivery.store import new_id
 from postseal.errors import AdminError, Reason
-from postseal.registry.authentication import VerifiedIdentity
+from postseal.registry.authentication import Caller
 from postseal.registry.devices import DeviceName, require_visible
 from postseal.registry.fields import Id, ProjectFilter, ProjectId, Request, Result, doc
 from postseal.registry.operation import Document, Operator, Table, View, operation
@@ -187,7 +187,7 @@ ORDER BY d.project
 """.replace("{expired_at}", EXPIRED_UNCLAIMED_AT)
 
 
-async def check_due_commands(device: VerifiedIdentity, connection: Connection) -> ReportReceipt:
+async def check_due_commands(device: Caller, connection: Connection) -> ReportReceipt:
     """Tell a device whether any of its queues starts with a retry command, or has commands that it leaves unclaimed."""
     await connection.execute(f"SELECT {SET_PLANS}")
     values = {"tenant": device.tenant, "projects": list(device.projects), "device": device.device}

@@ -35,7 +35,7 @@ from postseal.http.routing import JSON, Content, Handler, Route, Router, json_re
 from postseal.http.streams import StreamEndpoints
 from postseal.limits import RateLimiter, metered, parse_address, peer_key, wait_in_line
 from postseal.logs import cause_of
-from postseal.registry.authentication import RateLimited, VerifiedIdentity
+from postseal.registry.authentication import Caller, RateLimited
 from postseal.service.compose import Service
 from postseal.tasks import SharedTask
 
@@ -103,7 +103,7 @@ class App:
         """Open the span only after authentication, so that an anonymous client cannot write to the traces."""
         started_ns, scope = time.time_ns(), request.scope
 
-        def open_span(caller: VerifiedIdentity) -> None:
+        def open_span(caller: Caller) -> None:
             method, route = scope["method"], request.route or scope["raw_path"].decode()
             parent = Headers(scope=scope).get("traceparent")
             stack.enter_context(tracing.span(f"{method} {route}", "SERVER", [parent], started_ns=started_ns))

@@ -50,7 +50,7 @@ from postseal.http.routing import (
     read_headers,
 )
 from postseal.limits import share_of
-from postseal.registry.authentication import BYTES_PER_PERMIT, CALL_PERMITS, Role, VerifiedIdentity, caller_key
+from postseal.registry.authentication import BYTES_PER_PERMIT, CALL_PERMITS, Caller, Role, caller_key
 from postseal.registry.fields import Id, IdempotencyKey, Uuid, milliseconds
 from postseal.registry.operation import ROWS_PER_PERMIT
 from postseal.rules.delivery import State
@@ -369,7 +369,7 @@ class SenderEndpoints:
         return DeliveryResults([documents[index] for index in range(len(items))])
 
     async def _enqueue(
-        self, caller: VerifiedIdentity, project: str, requests: list[DeliveryRequest]
+        self, caller: Caller, project: str, requests: list[DeliveryRequest]
     ) -> list[Enqueued | NotEnqueued]:
         """Enqueue, and refund the fixed cost of new deliveries: `max_pending` and group commit limit their rate.
 
@@ -381,7 +381,7 @@ class SenderEndpoints:
             self._service.authenticator.refund_caller(caller, CALL_PERMITS + new)
         return results
 
-    def _parse(self, caller: VerifiedIdentity, item: DeliveryContent, idempotency_key: str) -> DeliveryRequest:
+    def _parse(self, caller: Caller, item: DeliveryContent, idempotency_key: str) -> DeliveryRequest:
         """Decode `data`, and charge the caller by its estimated number of JSON values. Raises Refused."""
         raw, max_bytes = bytes(item.data), self._outbox.max_payload_bytes
         counted = raw[: DATA_EXPANSION * max_bytes]
@@ -413,7 +413,7 @@ class SenderEndpoints:
             canonical=self._encode(caller, data) if values > VALUES_PER_PERMIT else b"",
         )
 
-    def _encode(self, caller: VerifiedIdentity, data: dict[str, Any]) -> bytes:
+    def _encode(self, caller: Caller, data: dict[str, Any]) -> bytes:
         """Return canonical JSON, and charge for the time, because some numbers encode slowly. Raises Refused."""
         try:
             with self._service.authenticator.charging_cpu(caller_key(caller)):

@@ -28,17 +28,17 @@ from postseal.http.routing import (
 )
 from postseal.limits import Rate, RateLimiter
 from postseal.registry import enrolment
-from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key
+from postseal.registry.authentication import Caller, RateLimited, Role, caller_key
 from postseal.registry.devices import code_hash
 from postseal.registry.fields import Id, milliseconds
 from postseal.registry.kinds import read_kind_names
 from postseal.registry.signing_keys import Keysets, list_verifying, read_keyset
 from postseal.service.compose import Service
 from postseal.wire.envelope import from_base64url, to_base64url
-from postseal.wire.identity import recovery_code
 from postseal.wire.keyset import SignedKeyset
 from postseal.wire.nats import KEY_PATH, NatsKey, subject_of
 from postseal.wire.payload import BUILT_IN_KINDS
+from postseal.wire.proofs import recovery_code
 from postseal.wire.report import FAULT_PATH, MAX_REPORT_BYTES, REPORT_PATH, DeviceReport, FaultReport, ReportReceipt
 
 MAX_ENROLMENT_BYTES = 4096
@@ -347,7 +347,7 @@ class DeviceEndpoints:
             await self._service.authenticator.charge(request.peer)
             raise
 
-    def _take_permit(self, caller: VerifiedIdentity, limiter: RateLimiter | None = None, key: str = "") -> None:
+    def _take_permit(self, caller: Caller, limiter: RateLimiter | None = None, key: str = "") -> None:
         quota = (limiter or self._limiter).take(key or f"{caller.tenant}/{caller.device}")
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())

@@ -9,7 +9,7 @@ from postseal.http.responses import Refusals, Response
 from postseal.http.routing import ENVELOPE_SCHEMA, JSON, Content, Route
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound
 from postseal.limits import pause_if_busy
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.service.compose import Service
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
@@ -77,7 +77,7 @@ class EnvelopeEndpoints:
             request.caller = caller = await self._reauthenticate(request, caller)
         return Inbound(caller, body, partial(self._reauthenticate, request, caller))
 
-    async def _reauthenticate(self, request: Request, caller: VerifiedIdentity) -> VerifiedIdentity:
+    async def _reauthenticate(self, request: Request, caller: Caller) -> Caller:
         """Verify the credential again if it has left the cache. Raises Refused if it is no longer valid."""
         is_cached = self._authenticator.peek(request.credential)
         return caller if is_cached else await self._authenticator.identify(request.peer, request.credential)

@@ -10,7 +10,7 @@ from starlette.types import Receive, Scope
 
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.limits import IpAddress, current_caller, parse_address, pause_if_busy, peer_key
-from postseal.registry.authentication import LIMIT_SETS, VerifiedIdentity, caller_key
+from postseal.registry.authentication import LIMIT_SETS, Caller, caller_key
 from postseal.settings import read_networks
 
 UNKNOWN_PEER = "unknown"
@@ -84,7 +84,7 @@ class BodyBudget:
         self.used_bytes: dict[str, int] = {}
         self.unfinished: dict[Request, str] = {}  # The values are peer keys. The longest stalled body is first.
 
-    def limits_of(self, caller: VerifiedIdentity | None, peer: str) -> dict[str, int]:
+    def limits_of(self, caller: Caller | None, peer: str) -> dict[str, int]:
         """Return the byte limits that a body counts against, widest first. Anonymous clients have their own total."""
         total, share = self._limit_bytes, self._share_bytes
         if caller is None:
@@ -147,8 +147,8 @@ class Request:
         Name the route only after the caller has paid permits. Refusals share an audit event only if their action is
         the same, so a caller could otherwise add events for every route without a rate limit.
         """
-        self.caller: VerifiedIdentity | None = None  # Set once the request is authenticated.
-        self.on_authenticated: list[Callable[[VerifiedIdentity], object]] = []
+        self.caller: Caller | None = None  # Set once the request is authenticated.
+        self.on_authenticated: list[Callable[[Caller], object]] = []
         self.tenant: str | None = None
         self.on_tenant: Callable[[str], None] | None = None
         self._receive = receive
@@ -188,7 +188,7 @@ class Request:
         self.media_type = media_type.strip().lower().decode("latin-1")
         self._has_type_parameter = bool(separator)
 
-    def set_caller(self, caller: VerifiedIdentity) -> VerifiedIdentity:
+    def set_caller(self, caller: Caller) -> Caller:
         """Record the result of the request's first authentication, and return it."""
         self.caller = caller
         current_caller.set(caller_key(caller))

@@ -23,8 +23,8 @@ from postseal.http.request import InvalidRequest
 from postseal.ingest.receive import RefusalAudit
 from postseal.limits import Quota
 from postseal.metrics import Metrics
-from postseal.registry.authentication import RateLimited, VerifiedIdentity
-from postseal.wire.identity import parse_credential
+from postseal.registry.authentication import Caller, RateLimited
+from postseal.wire.proofs import parse_credential
 
 Header = tuple[bytes, bytes]
 
@@ -221,15 +221,13 @@ class Refusals:
         self._audit = audit
         self._in_this_second: dict[tuple[Reason, str | None], int] = {}
 
-    def audit(
-        self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, project: str | None, action: str
-    ) -> None:
+    def audit(self, refusal: Refusal, caller: Caller | None, peer: str, project: str | None, action: str) -> None:
         """Like `note`, and also audit if the caller is authenticated. `action` must come from a fixed set."""
         if caller is not None:
             self._audit.count(caller, refusal.reason, refusal.correlation_id, action=action, project=project)
         self.note(refusal, caller, peer)
 
-    def note(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, credential: str | None = None) -> None:
+    def note(self, refusal: Refusal, caller: Caller | None, peer: str, credential: str | None = None) -> None:
         """Count and log a refusal. `caller` is None if the request is not authenticated.
 
         Only the id of a well-formed `credential` is logged. The id is public, and the client may have invented it.

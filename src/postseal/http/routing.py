@@ -27,8 +27,8 @@ from postseal.registry.authentication import (
     BYTES_PER_PERMIT,
     CALL_PERMITS,
     Authenticator,
+    Caller,
     Role,
-    VerifiedIdentity,
     require_role,
     verify,
 )
@@ -122,7 +122,7 @@ class Route:
 class ApiRequest(Generic[Q, B]):
     """An authenticated and validated request."""
 
-    caller: VerifiedIdentity
+    caller: Caller
     peer: str
     action: str
     """The method and the route's template, for the audit log."""
@@ -251,7 +251,7 @@ class Router:
         return ApiRequest(caller, request.peer, action, path, query, headers, decoded, signer, authenticate)
 
 
-def _require_scope(caller: VerifiedIdentity, request: Request, path: Mapping[str, str], headers: Headers) -> None:
+def _require_scope(caller: Caller, request: Request, path: Mapping[str, str], headers: Headers) -> None:
     """Raise `not_found` if the request names a tenant or a project that is not the caller's."""
     in_header = [read_headers(headers, OperatorHeaders).tenant] if TENANT_HEADER in headers else []
     in_query = QueryParams(text).getlist(TENANT_PARAMETER) if (text := request.scope["query_string"]) else []

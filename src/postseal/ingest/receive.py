@@ -36,7 +36,7 @@ from postseal.ingest.commit import Committer
 from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry, find_addressee
 from postseal.limits import Cache, Lookups, Rate, RateLimiter, share_of
 from postseal.logs import log_error
-from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
+from postseal.registry.authentication import Caller, RateLimited, Role, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
 from postseal.registry.kinds import TenantKinds
 from postseal.registry.operation import record_event
@@ -76,7 +76,7 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.audit")
 class Inbound:
     """An authenticated request whose body is within the size limit."""
 
-    caller: VerifiedIdentity
+    caller: Caller
     body: bytes = field(repr=False)
     reauthenticate: Callable[[], Awaitable[object]] | None = field(default=None, repr=False)
     """Checks the credential again before the commit, because validation can wait for a long time."""
@@ -182,7 +182,7 @@ class Inbox:
         # This precedes all other checks, because even a refusal writes an audit event.
         self._gate.require_open()
 
-    async def _check(self, caller: VerifiedIdentity, body: bytes, read_kinds: dict[str, Kinds]) -> Entry:
+    async def _check(self, caller: Caller, body: bytes, read_kinds: dict[str, Kinds]) -> Entry:
         """Run the role check and checks 2 to 4, and return the entry to commit."""
         self._charge_size(caller, body)
         try:
@@ -199,7 +199,7 @@ class Inbox:
             return await self._check_payload(caller, envelope, read_kinds, is_large=True)
 
     async def _check_payload(
-        self, caller: VerifiedIdentity, envelope: Envelope, read_kinds: dict[str, Kinds], *, is_large: bool
+        self, caller: Caller, envelope: Envelope, read_kinds: dict[str, Kinds], *, is_large: bool
     ) -> Entry:
         """Check the route, key, signature and payload. The caller pays for the CPU time of a large payload."""
         run: Callable[..., Any] = partial(self._run_charged, caller) if is_large else operator.call
@@ -210,7 +210,7 @@ class Inbox:
             if route.tenant != caller.tenant or route.producer != caller.device or route.project not in caller.projects:
                 raise Refused(Reason.ROUTE_MISMATCH, "the route does not match the credential")
             project = route.project
-            names = parsed.identities()
+            identifiers = parsed.identifiers()
             signer = await self._find_signer(caller, project, envelope.keyid)  # 3
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
@@ -219,7 +219,7 @@ class Inbox:
                 if refused := await self._check_kind(caller, parsed, kind, read_kinds):
                     kind_refusal = _refuse_envelope(caller, project, envelope, refused)
             elif isinstance(data := run(validate_event, parsed).data, CommandResult):
-                await self._require_own_command(caller, project, data, names.idempotency_key)
+                await self._require_own_command(caller, project, data, identifiers.idempotency_key)
         except Refused as refused:
             return _refuse_envelope(caller, project, envelope, refused)
         return Arrival(
@@ -227,9 +227,9 @@ class Inbox:
             project=project,
             stream=signer.stream,
             keyid=envelope.keyid,
-            event_id=names.event_id.bytes,
-            idempotency_hash=hashlib.sha256(names.idempotency_key.encode()).digest()[:16],
-            sequence=names.sequence,
+            event_id=identifiers.event_id.bytes,
+            idempotency_hash=hashlib.sha256(identifiers.idempotency_key.encode()).digest()[:16],
+            sequence=identifiers.sequence,
             event_identity=envelope.identity,
             payload=envelope.payload,
             signature=envelope.signature,
@@ -262,11 +262,11 @@ class Inbox:
             # A restore may have given the device another stream id.
             self._signers.discard((entry.caller.tenant, entry.caller.device or "", entry.project, entry.keyid))
 
-    def _charge_size(self, caller: VerifiedIdentity, body: bytes) -> None:
+    def _charge_size(self, caller: Caller, body: bytes) -> None:
         if extra_permits := len(body) // BYTES_PER_EXTRA_PERMIT:
             self.limiter.charge(caller_key(caller), extra_permits)
 
-    def _run_charged(self, caller: VerifiedIdentity, check: Callable[..., T], *arguments: object) -> T:
+    def _run_charged(self, caller: Caller, check: Callable[..., T], *arguments: object) -> T:
         """Run a check and charge for its time, because some values take far longer than their size suggests."""
         began_s = time.thread_time()
         try:
@@ -275,7 +275,7 @@ class Inbox:
             if permits := int((time.thread_time() - began_s) / CPU_S_PER_PERMIT):
                 self.limiter.charge(caller_key(caller), permits)
 
-    async def _find_signer(self, caller: VerifiedIdentity, project: str, keyid: str) -> Signer:
+    async def _find_signer(self, caller: Caller, project: str, keyid: str) -> Signer:
         """Look up the key and the stream, only within the caller's tenant and device."""
         device = caller.device or ""
         scope = (caller.tenant, device, project, keyid)
@@ -294,7 +294,7 @@ class Inbox:
         return signer
 
     async def _check_kind(
-        self, caller: VerifiedIdentity, parsed: ParsedPayload, name: str, read: dict[str, Kinds]
+        self, caller: Caller, parsed: ParsedPayload, name: str, read: dict[str, Kinds]
     ) -> Refused | None:
         """Apply a kind of the deployment or the tenant. `read` has the kinds that this request has queried.
 
@@ -322,9 +322,7 @@ class Inbox:
             self.limiter.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
         return refused if cached and read[name].get(name) is cached else apply(read[name])
 
-    async def _require_own_command(
-        self, caller: VerifiedIdentity, project: str, result: CommandResult, key: str
-    ) -> None:
+    async def _require_own_command(self, caller: Caller, project: str, result: CommandResult, key: str) -> None:
         """Refuse a result for another device's command. An unknown command passes: a restore may have lost it."""
         self.limiter.charge(caller_key(caller), RESULT_PERMITS)
         addressee = await self._database.transact(
@@ -346,7 +344,7 @@ class Inbox:
         self.verified_s += time.perf_counter() - began_s
         return is_valid
 
-    def _take_permits(self, caller: VerifiedIdentity, permits: int) -> None:
+    def _take_permits(self, caller: Caller, permits: int) -> None:
         quota = self.limiter.take(caller_key(caller), permits)
         if not quota.granted:
             limited = RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
@@ -361,11 +359,11 @@ def split_lines(body: bytes) -> list[bytes]:
     return [line.removesuffix(b"\n") for line in islice(BytesIO(body), MAX_BATCH_LINES + 1)]
 
 
-def _refuse_envelope(caller: VerifiedIdentity, project: str | None, envelope: Envelope, refused: Refused) -> AuditOnly:
+def _refuse_envelope(caller: Caller, project: str | None, envelope: Envelope, refused: Refused) -> AuditOnly:
     return AuditOnly(caller, refused.reason, new_correlation_id(), project, envelope.identity, detail=refused.detail)
 
 
-def _undecodable(caller: VerifiedIdentity, body: bytes, refused: Refused) -> AuditOnly:
+def _undecodable(caller: Caller, body: bytes, refused: Refused) -> AuditOnly:
     identity, correlation_id = undecodable_identity(body), new_correlation_id()
     return AuditOnly(caller, refused.reason, correlation_id, None, identity, undecodable=True, detail=refused.detail)
 
@@ -374,7 +372,7 @@ def _undecodable(caller: VerifiedIdentity, body: bytes, refused: Refused) -> Aud
 class _Subject:
     """The fields that refusals must have in common to share an audit event."""
 
-    caller: VerifiedIdentity = field(compare=False)
+    caller: Caller = field(compare=False)
     caller_key: str
     reason: Reason
     action: str
@@ -398,7 +396,7 @@ class RefusalAudit:
 
     def count(
         self,
-        caller: VerifiedIdentity,
+        caller: Caller,
         reason: Reason,
         correlation_id: bytes,
         *,

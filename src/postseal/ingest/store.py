@@ -24,7 +24,7 @@ from postseal.database.transaction import (
     begin_with,
 )
 from postseal.errors import Reason
-from postseal.registry.authentication import VerifiedIdentity
+from postseal.registry.authentication import Caller
 from postseal.registry.feed import FeedKey, FeedRange, append_call
 from postseal.registry.keys import STATE_NOW
 from postseal.rules.keys import KeyState
@@ -36,7 +36,7 @@ ENVELOPE = "envelope"  # the audit action
 class Arrival(Struct, frozen=True, gc=False):
     """An envelope that passed checks 1 to 4, unless it has a `kind_refusal`."""
 
-    caller: VerifiedIdentity
+    caller: Caller
     project: str
     stream: StreamKey
     keyid: str
@@ -65,7 +65,7 @@ class Arrival(Struct, frozen=True, gc=False):
 class AuditOnly(Struct, frozen=True, gc=False):
     """A refusal from before check 5. Only its audit event is committed."""
 
-    caller: VerifiedIdentity
+    caller: Caller
     reason: Reason
     correlation_id: bytes
     project: str | None = None

@@ -35,7 +35,7 @@ from postseal.errors import Reason, Refused, TenantFenced, Unavailable
 from postseal.limits import Cache, Quota, Rate, RateLimiter, pause_if_busy, peer_key
 from postseal.logs import Throttle
 from postseal.tasks import containing_cancellation, start_shared
-from postseal.wire.identity import parse_credential, parse_signature
+from postseal.wire.proofs import parse_credential, parse_signature
 
 BEARER_ADVICE = "send a valid one as `Authorization: Bearer`"
 CACHE_SIZE = 20_000
@@ -86,7 +86,7 @@ class Role(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class VerifiedIdentity:
+class Caller:
     """A caller whose credential was verified. All of its projects belong to its one tenant."""
 
     tenant: str
@@ -99,21 +99,21 @@ class VerifiedIdentity:
     """Which of a device's LIMIT_SETS applies to the request. `Authenticator` sets this."""
 
 
-def _with_exact_types(identity: VerifiedIdentity) -> VerifiedIdentity:
-    """Correct a custom verifier's identity, or raise.
+def _with_exact_types(caller: Caller) -> Caller:
+    """Correct a custom verifier's result, or raise.
 
-    A role as a plain string would pass checks by equality but not by identity. A string of projects would match parts.
+    A role as a plain string would pass checks with `==` but not with `is`. A string of projects would match parts.
     """
-    if isinstance(identity.projects, str):
+    if isinstance(caller.projects, str):
         raise TypeError("projects must be a set of names")
-    return replace(identity, role=Role(identity.role), projects=frozenset(identity.projects))
+    return replace(caller, role=Role(caller.role), projects=frozenset(caller.projects))
 
 
 class CredentialVerifier(Protocol):
-    """Turns an opaque credential into the identity that it stands for."""
+    """Turns an opaque credential into the caller that it stands for."""
 
-    async def verify(self, credential: str) -> VerifiedIdentity | None:
-        """Return the caller's identity, or None if the credential is unknown, expired or revoked.
+    async def verify(self, credential: str) -> Caller | None:
+        """Return the caller, or None if the credential is unknown, expired or revoked.
 
         Raises Unavailable if the credential cannot be checked now.
         """
@@ -145,7 +145,7 @@ class TokenVerifier:
         self._database = database
         self._log_throttle = Throttle(every_s=REVOKED_LOG_EVERY_S)
 
-    async def verify(self, credential: str) -> VerifiedIdentity | None:
+    async def verify(self, credential: str) -> Caller | None:
         """See `CredentialVerifier`."""
         try:
             token = parse_credential(credential)
@@ -167,7 +167,7 @@ class TokenVerifier:
             projects = await self._database.transact(partial(_read_projects, token.credential_id), tenant=tenant)
             if projects is None:  # The credential has just been deleted.
                 return None
-        return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
+        return Caller(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
 
 
 class RateLimited(Refused):
@@ -197,7 +197,7 @@ class Authenticator:
         self.limiter = RateLimiter(peer_rate, clock)
         self.calls = RateLimiter(CALLS, clock)
         self._copies = RateLimiter(CALLS, clock)
-        self._verified: Cache[bytes, VerifiedIdentity] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
+        self._verified: Cache[bytes, Caller] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
         self.lookups = self._verified.lookups
         self._once_valid: Cache[bytes, str] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
         """The tenants of the credentials that are exempt from the peer limit."""
@@ -205,7 +205,7 @@ class Authenticator:
         self._proven = Cache[str, tuple[int, tuple[str, ...]]](entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)
         """By device: the number of the limit set that its first valid signature used, and its proven peers."""
         self._reserved = Cache[tuple[str, int], str](entries=ONCE_VALID_SIZE, ttl_s=RESERVED_S, clock=clock)
-        self._verifying: dict[bytes, asyncio.Task[tuple[VerifiedIdentity | None, float]]] = {}
+        self._verifying: dict[bytes, asyncio.Task[tuple[Caller | None, float]]] = {}
 
     async def charge(self, peer: str, *, was_refused: bool = False, proven: str = "") -> str:
         """Take one of the peer's permits and return the key for `refund`. Raises RateLimited.
@@ -225,14 +225,14 @@ class Authenticator:
                 raise
         return key
 
-    def take_permits(self, caller: VerifiedIdentity, permits: int) -> None:
+    def take_permits(self, caller: Caller, permits: int) -> None:
         """Take the cost of a call that is known in advance. Raises RateLimited."""
         quota = self.calls.take(caller_key(caller), permits)
         if not quota.granted:
             detail = OPERATOR_LIMITED if caller.role is Role.OPERATOR else ""
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id(), detail)
 
-    def charge_copies(self, caller: VerifiedIdentity, copies: int, size_bytes: int) -> Callable[[], None]:
+    def charge_copies(self, caller: Caller, copies: int, size_bytes: int) -> Callable[[], None]:
         """Charge for a broadcast's copies, and return a function that refunds them. Raises RateLimited in debt.
 
         The debt has no cap, so it has its own buckets. The caller can still follow and cancel its broadcasts.
@@ -257,7 +257,7 @@ class Authenticator:
 
         return refund
 
-    def charge_caller(self, caller: VerifiedIdentity, permits: float) -> None:
+    def charge_caller(self, caller: Caller, permits: float) -> None:
         """Charge cost that was not known in advance. A negative balance refuses the next calls."""
         self.calls.charge(caller_key(caller), permits)
 
@@ -265,7 +265,7 @@ class Authenticator:
         """Charge the caller with this `caller_key`, if any, for the processor time of a block that does not await."""
         return self.calls.charging_cpu(key, CPU_S_PER_PERMIT) if key else nullcontext()
 
-    def require_no_debt(self, caller: VerifiedIdentity) -> None:
+    def require_no_debt(self, caller: Caller) -> None:
         """Raise RateLimited if the balance is negative.
 
         Call this after a wait. A caller could otherwise start many calls before the first one is charged for its work.
@@ -273,21 +273,21 @@ class Authenticator:
         if self.calls.remaining(caller_key(caller)) < 0:
             self.take_permits(caller, 0)
 
-    def limit_debt(self, caller: VerifiedIdentity) -> None:
+    def limit_debt(self, caller: Caller) -> None:
         """Like `require_no_debt`, but allow half a burst, so that a call is not refused for its own earlier charges."""
         if self.calls.remaining(caller_key(caller)) < -self.calls.rate.burst / 2:
             self.take_permits(caller, 0)
 
-    def has_few_permits(self, caller: VerifiedIdentity) -> bool:
+    def has_few_permits(self, caller: Caller) -> bool:
         """Whether the caller has used more than half of its burst."""
         return self.calls.remaining(caller_key(caller)) < self.calls.rate.burst / 2
 
-    def charge_time(self, caller: VerifiedIdentity, duration_s: float) -> None:
+    def charge_time(self, caller: Caller, duration_s: float) -> None:
         """Charge for a call's duration. Permits refill at the same rate, so only concurrent calls use them up."""
         duration_s = min(duration_s, DATABASE_DEADLINE_S)  # A transaction takes longer only if the process was frozen.
         self.charge_caller(caller, max(0, int(duration_s * CALLS.per_s) - CALL_PERMITS))
 
-    def refund_caller(self, caller: VerifiedIdentity, permits: int) -> None:
+    def refund_caller(self, caller: Caller, permits: int) -> None:
         """Return a part of the cost of a call."""
         self.calls.refund(caller_key(caller), permits)
 
@@ -296,7 +296,7 @@ class Authenticator:
         if charged is not None:
             self.limiter.refund(charged)
 
-    def on_key_proven(self, caller: VerifiedIdentity, peer: str) -> None:
+    def on_key_proven(self, caller: Caller, peer: str) -> None:
         """Remember that a device's valid signature came from `peer`."""
         device = f"{caller.tenant}/{caller.device}"
         proven_set, peers = self._proven.peek(device) or (caller.limit_set, ())
@@ -304,8 +304,8 @@ class Authenticator:
             self._proven.put(device, (proven_set, (peer, *peers)[:PROVEN_PEERS]))
             self._reserved.discard((device, caller.limit_set))
 
-    def peek(self, credential: str | None) -> VerifiedIdentity | None:
-        """Return a cached identity, without verifying or charging."""
+    def peek(self, credential: str | None) -> Caller | None:
+        """Return a cached caller, without verifying or charging."""
         return self._verified.peek(_digest(credential))
 
     def recall_tenant(self, credential: str | None) -> str | None:
@@ -317,18 +317,18 @@ class Authenticator:
         digest = _digest(credential)
         if credential and self._is_verifier_cheap and not self._refused.peek(digest):
             with suppress(Exception):
-                identity, _ = await self._verify(credential, digest)
-                if identity:
-                    self._once_valid.put(digest, identity.tenant)
+                caller, _ = await self._verify(credential, digest)
+                if caller:
+                    self._once_valid.put(digest, caller.tenant)
                 else:
                     self._refused.put(digest, value=True)
 
-    async def identify(self, peer: str, credential: str | None, advice: str = BEARER_ADVICE) -> VerifiedIdentity:
-        """Return the caller's identity. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
+    async def identify(self, peer: str, credential: str | None, advice: str = BEARER_ADVICE) -> Caller:
+        """Return the credential's caller. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
         digest = _digest(credential)
-        identity = self._verified.get(digest) or await self._identify_anew(peer, credential, digest, advice)
-        limit_set = self._choose_limit_set(f"{identity.tenant}/{identity.device}", peer) if identity.device else 0
-        return replace(identity, limit_set=limit_set) if limit_set else identity
+        caller = self._verified.get(digest) or await self._identify_anew(peer, credential, digest, advice)
+        limit_set = self._choose_limit_set(f"{caller.tenant}/{caller.device}", peer) if caller.device else 0
+        return replace(caller, limit_set=limit_set) if limit_set else caller
 
     def _choose_limit_set(self, device: str, peer: str) -> int:
         proven_set, peers = self._proven.peek(device) or (-1, ())
@@ -342,51 +342,51 @@ class Authenticator:
                 return number
         return shared
 
-    async def _identify_anew(self, peer: str, credential: str | None, digest: bytes, advice: str) -> VerifiedIdentity:
+    async def _identify_anew(self, peer: str, credential: str | None, digest: bytes, advice: str) -> Caller:
         was_refused = bool(self._refused.peek(digest))
         is_exempt = bool(self._once_valid.peek(digest))
         is_charged_first = not is_exempt and (was_refused or not self._is_verifier_cheap)
         charged = await self.charge(peer, was_refused=was_refused) if is_charged_first else None
         try:
-            identity, began_s = await self._verify(credential, digest) if credential else (None, 0.0)
+            caller, began_s = await self._verify(credential, digest) if credential else (None, 0.0)
         except Exception:
             # An outage must not use up the permits of a fleet behind one address.
             self.refund(charged)
             raise
-        if identity is None:
+        if caller is None:
             self._once_valid.discard(digest)
             self._refused.put(digest, value=True)
             if not (is_exempt or is_charged_first):
                 await self.charge(peer)
             raise Refused(Reason.UNAUTHENTICATED, f"the credential is missing, unknown, expired or revoked: {advice}")
         self.refund(charged)
-        self._once_valid.put(digest, identity.tenant)
+        self._once_valid.put(digest, caller.tenant)
         # Operators are not cached: for CACHE_TTL_S, a revoked operator could still create credentials and keys.
-        if identity.role is not Role.OPERATOR:
+        if caller.role is not Role.OPERATOR:
             age_s = min(self._clock() - began_s, max(CACHE_TTL_S - MIN_CACHED_S, 0.0))
-            self._verified.put(digest, identity, weight=1 + len(identity.projects) // 8, age_s=age_s)
-        return identity
+            self._verified.put(digest, caller, weight=1 + len(caller.projects) // 8, age_s=age_s)
+        return caller
 
-    async def _verify(self, credential: str, digest: bytes) -> tuple[VerifiedIdentity | None, float]:
-        """Return the identity and the start time of its verification, which concurrent requests share."""
+    async def _verify(self, credential: str, digest: bytes) -> tuple[Caller | None, float]:
+        """Return the caller and the start time of its verification, which concurrent requests share."""
         arrived_s = self._clock()
 
-        async def verify_once() -> tuple[VerifiedIdentity | None, float]:
+        async def verify_once() -> tuple[Caller | None, float]:
             began_s = self._clock()
             try:
                 async with asyncio.timeout(None if self._is_verifier_cheap else VERIFY_TIMEOUT_S):
                     with containing_cancellation():
-                        identity = await self._verifier.verify(credential)
-                return identity and _with_exact_types(identity), began_s
+                        caller = await self._verifier.verify(credential)
+                return caller and _with_exact_types(caller), began_s
             except TimeoutError:
                 raise Unavailable("the credential verifier did not respond in time: try again") from None
             finally:
                 del self._verifying[digest]  # A done callback would be too late: a new request could run before it.
 
         if running := self._verifying.get(digest):
-            identity, began_s = await asyncio.shield(running)
-            if identity is None or (identity.role is not Role.OPERATOR and arrived_s < began_s + CACHE_TTL_S):
-                return identity, began_s
+            caller, began_s = await asyncio.shield(running)
+            if caller is None or (caller.role is not Role.OPERATOR and arrived_s < began_s + CACHE_TTL_S):
+                return caller, began_s
             # That verification may have missed a revocation, so this request needs a later one.
             running = self._verifying.get(digest)
         if running is None:
@@ -399,7 +399,7 @@ def _digest(credential: str | None) -> bytes:
     return hashlib.sha256((credential or "").encode()).digest()
 
 
-def caller_key(caller: VerifiedIdentity) -> str:
+def caller_key(caller: Caller) -> str:
     """Return the caller's rate-limit key. It stays the same when a device renews its credential.
 
     The key includes the role, because a device's name can equal the id of another caller's credential.
@@ -408,14 +408,14 @@ def caller_key(caller: VerifiedIdentity) -> str:
     return f"{key}/{caller.limit_set}" if caller.limit_set else key
 
 
-def require_role(identity: VerifiedIdentity, *roles: Role) -> None:
+def require_role(caller: Caller, *roles: Role) -> None:
     """Raise Refused `role_forbidden` unless the caller has one of `roles`."""
-    if identity.role not in roles:
-        raise Refused(Reason.ROLE_FORBIDDEN, f"the credential needs the role {' or '.join(roles)}, not {identity.role}")
+    if caller.role not in roles:
+        raise Refused(Reason.ROLE_FORBIDDEN, f"the credential needs the role {' or '.join(roles)}, not {caller.role}")
 
 
 async def verify(
-    database: Database, caller: VerifiedIdentity, *, method: str, path: str, body: bytes, headers: Mapping[str, str]
+    database: Database, caller: Caller, *, method: str, path: str, body: bytes, headers: Mapping[str, str]
 ) -> str:
     """Verify a device's request signature and return the key's id. Raises Refused and Unavailable.
 

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct, structs
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.registry.devices import current_projects_of, refuse_reserved, require_visible
 from postseal.registry.fields import (
     DeviceFilter,
@@ -28,7 +28,7 @@ from postseal.registry.fields import (
     milliseconds,
 )
 from postseal.registry.operation import DEFAULT_LIMIT, ROWS_PER_STEP, Document, Operator, operation
-from postseal.wire.identity import generate_credential
+from postseal.wire.proofs import generate_credential
 
 MAX_EXPIRED: Final = 200
 """Expired credentials that a device keeps. Their ids stay taken, and they count towards `enrolment.MAX_REPEATS`."""
@@ -56,18 +56,18 @@ WHERE tenant = %(tenant)s AND device = %(device)s AND revoked_at IS NULL AND exp
 
 
 async def insert(
-    connection: Connection, identity: VerifiedIdentity, secret_hash: bytes, lifetime_s: int, renewed_from: UUID | None
+    connection: Connection, caller: Caller, secret_hash: bytes, lifetime_s: int, renewed_from: UUID | None
 ) -> datetime:
-    """Store the credential of `identity` and return its expiry. A device loses its oldest expired credentials.
+    """Store the credential of `caller` and return its expiry. A device loses its oldest expired credentials.
 
     Lock the device first. Raises Refused `conflict` if the id is taken, because a renewing device chooses the id.
     """
-    parameters = asdict(identity) | {"projects": sorted(identity.projects), "secret_hash": secret_hash}
+    parameters = asdict(caller) | {"projects": sorted(caller.projects), "secret_hash": secret_hash}
     parameters |= {"lifetime_s": lifetime_s, "renewed_from": renewed_from}
     row = await (await connection.execute(INSERT, parameters)).fetchone()
     if row is None:
         raise Refused(Reason.CONFLICT, "the id of the credential is taken: make another credential")
-    if identity.device:
+    if caller.device:
         await connection.execute(DELETE_OLDEST, parameters | {"kept": MAX_EXPIRED})
     return row[0]
 
@@ -87,7 +87,7 @@ async def find_expiry(connection: Connection, tenant: str, device: str, credenti
 
 
 async def is_revoked(connection: Connection, tenant: str, credential_id: str) -> bool:
-    """Whether the credential is revoked, which the caller's cached identity may not show yet. Lock the device first."""
+    """Whether the credential is revoked, which the cached caller may not show yet. Lock the device first."""
     try:
         parameters = (UUID(credential_id), tenant)
     except ValueError:  # The credential comes from another verifier.
@@ -150,8 +150,8 @@ async def create_credential(operator: Operator, request: NewCredential) -> Creat
         )
     token = generate_credential()
     credential_id, lifetime_s = str(token.credential_id), operator.settings.credential_lifetime_s
-    identity = VerifiedIdentity(operator.tenant, account, None, role, credential_id, frozenset(projects))
-    expires_at = await insert(operator.connection, identity, token.secret_hash, lifetime_s, renewed_from=None)
+    caller = Caller(operator.tenant, account, None, role, credential_id, frozenset(projects))
+    expires_at = await insert(operator.connection, caller, token.secret_hash, lifetime_s, renewed_from=None)
     await operator.audit("credential.create", credentialId=credential_id, account=account, role=role, projects=projects)
     return CreatedCredential(credential_id, role, account, projects, token.reveal(), milliseconds(expires_at))
 

@@ -13,12 +13,12 @@ from uuid import UUID
 from postseal.database.pool import Connection, Database
 from postseal.errors import Reason, Refused, TenantFenced
 from postseal.registry import credentials, devices, fleet_codes, keys
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.registry.devices import code_hash
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.wire import ed25519
-from postseal.wire.identity import FLEET_CODE_PREFIX, generate_credential, verify_proof
+from postseal.wire.proofs import FLEET_CODE_PREFIX, generate_credential, verify_proof
 
 MAX_REPEATS: Final = 100
 """Per invitation. Each repeated enrolment stores another credential."""
@@ -185,7 +185,7 @@ async def enrol(
         # request could lock the device out.
         token = generate_credential()
         new_id, earlier = str(token.credential_id), invitation.credential_id
-        identity = VerifiedIdentity(tenant, invitation.account, device, Role.DEVICE, new_id, frozenset(projects))
+        identity = Caller(tenant, invitation.account, device, Role.DEVICE, new_id, frozenset(projects))
         expires_at = await credentials.insert(connection, identity, token.secret_hash, credential_lifetime_s, earlier)
         await connection.execute(SPEND_INVITATION, (keyid, proof_hash, new_id, invitation_hash))
         detail = {"credentialId": new_id, "addsKey": invitation.adds_key, "again": is_repeat}
@@ -257,7 +257,7 @@ class RenewedKey:
 
 
 async def add_key(
-    database: Database, caller: VerifiedIdentity, *, signer: str, public_key: bytes, proof: bytes, overlap_s: int
+    database: Database, caller: Caller, *, signer: str, public_key: bytes, proof: bytes, overlap_s: int
 ) -> RenewedKey:
     """Replace the key `signer`, whose request signature was verified. It stays accepted for `overlap_s` seconds.
 
@@ -294,7 +294,7 @@ async def add_key(
 
 
 async def renew_credential(
-    database: Database, caller: VerifiedIdentity, *, new_id: UUID, secret_hash: bytes, lifetime_s: int
+    database: Database, caller: Caller, *, new_id: UUID, secret_hash: bytes, lifetime_s: int
 ) -> datetime:
     """Add a credential for a device whose request signature was verified, and return its expiry.
 
@@ -390,7 +390,7 @@ async def recover_credential(
             return expires_at
         cursor = await connection.execute(FIND_RECOVERABLE, {"tenant": tenant, "device": device, "keyid": keyid})
         expired_id, account, projects = await cursor.fetchone() or _refuse()
-        identity = VerifiedIdentity(tenant, account, device, Role.DEVICE, str(new_id), frozenset(projects))
+        identity = Caller(tenant, account, device, Role.DEVICE, str(new_id), frozenset(projects))
         expires_at = await credentials.insert(connection, identity, secret_hash, lifetime_s, renewed_from=expired_id)
         detail = {"credentialId": str(new_id), "renewedFrom": str(expired_id), "keyid": keyid}
         await _audit(connection, identity, "device.recover-credential", **detail)
@@ -404,7 +404,7 @@ async def _lock_if_active(connection: Connection, tenant: str, device: str) -> b
     return found is not None and not found.retired
 
 
-async def _audit(connection: Connection, by: VerifiedIdentity, action: str, **detail: Any) -> None:
+async def _audit(connection: Connection, by: Caller, action: str, **detail: Any) -> None:
     await record_event(connection, tenant=by.tenant, account=by.account, device=by.device, action=action, detail=detail)
 
 

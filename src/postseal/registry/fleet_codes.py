@@ -16,7 +16,7 @@ from postseal.errors import AdminError, Reason
 from postseal.registry.devices import ALLOWS_ALL, RESERVED_DEVICE, code_hash, refuse_reserved
 from postseal.registry.fields import Id, Limit, ProjectIds, Request, Result, SecretResult, Time, doc
 from postseal.registry.operation import DEFAULT_LIMIT, Document, Operator, operation
-from postseal.wire.identity import FLEET_CODE_PREFIX
+from postseal.wire.proofs import FLEET_CODE_PREFIX
 
 PATH: Final = "/v1/admin/fleet-codes"
 

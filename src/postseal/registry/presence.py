@@ -21,7 +21,7 @@ from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import DatabaseBusy, Outcome, Reason, Receipt, Unavailable, Verdict
 from postseal.logs import cause_of
-from postseal.registry.authentication import VerifiedIdentity
+from postseal.registry.authentication import Caller
 from postseal.tasks import repeating
 from postseal.wire.report import DeviceReport, Fault
 
@@ -120,7 +120,7 @@ class Presence:
         self._database = database
         self._unwritten: dict[tuple[str, str], Activity] = {}
 
-    def on_seen(self, caller: VerifiedIdentity) -> Activity | None:
+    def on_seen(self, caller: Caller) -> Activity | None:
         """Note an authenticated POST request. Returns the caller's activity if it is a device."""
         if caller.device is None:
             return None
@@ -129,7 +129,7 @@ class Presence:
         activity.seen_s = time.monotonic()
         return activity
 
-    def on_verdict(self, caller: VerifiedIdentity, project: str | None, verdict: Verdict) -> None:
+    def on_verdict(self, caller: Caller, project: str | None, verdict: Verdict) -> None:
         """Count an envelope. `project` is None if its route was not valid."""
         if project is None or (activity := self.on_seen(caller)) is None:
             return
@@ -143,7 +143,7 @@ class Presence:
             if verdict.reason is Reason.SEQUENCE_CONFLICT:
                 activity.conflicts.add(project)
 
-    async def store_report(self, caller: VerifiedIdentity, report: DeviceReport) -> None:
+    async def store_report(self, caller: Caller, report: DeviceReport) -> None:
         """Write a device's report with its activity, in the projects of its credential. Raises Unavailable.
 
         A project that the device has left gets only the backlog that the device still holds for it.
@@ -176,7 +176,7 @@ class Presence:
 
         await self._database.transact(write, tenant=caller.tenant)
 
-    async def store_fault(self, caller: VerifiedIdentity, fault: Fault) -> None:
+    async def store_fault(self, caller: Caller, fault: Fault) -> None:
         """Mark a device as blocked in the projects of its credential. Raises Unavailable."""
         values = {"tenant": caller.tenant, "device": caller.device, "projects": list(caller.projects), "fault": fault}
         await self._database.transact(lambda connection: connection.execute(WRITE_FAULT, values), tenant=caller.tenant)

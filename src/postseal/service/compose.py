@@ -29,7 +29,7 @@ from postseal.ingest.receive import Inbox
 from postseal.ingest.store import ENVELOPE, Group
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
-from postseal.registry.authentication import Authenticator, CredentialVerifier, TokenVerifier, VerifiedIdentity
+from postseal.registry.authentication import Authenticator, Caller, CredentialVerifier, TokenVerifier
 from postseal.registry.counters import Outcomes
 from postseal.registry.operation import Operator
 from postseal.registry.presence import Presence
@@ -86,7 +86,7 @@ class Service:
             access=self.sampler.access,
         )
 
-    def charge_to(self, caller: VerifiedIdentity, operator: Operator) -> None:
+    def charge_to(self, caller: Caller, operator: Operator) -> None:
         """Count the operator's work against the caller's rate limit."""
         operator.on_transaction = partial(self.authenticator.charge_time, caller)
         operator.charge = partial(self.authenticator.charge_caller, caller)

@@ -208,7 +208,7 @@ class _RouteClaim(Struct):
     producer: str
 
 
-class Identities(Struct, frozen=True, kw_only=True, rename="camel"):
+class Identifiers(Struct, frozen=True, kw_only=True, rename="camel"):
     """The identifiers of an event, each unique within its stream."""
 
     event_id: UUID
@@ -304,19 +304,19 @@ class ParsedPayload:
             raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, detail) from None
         return Route(tenant=claim.tenant, project=claim.project, producer=claim.producer)
 
-    def identities(self) -> Identities:
+    def identifiers(self) -> Identifiers:
         """Return the claimed identifiers. Raises Refused (`identity_out_of_bounds`) if any is missing or invalid."""
         if (event := self._event) is not None:
-            return Identities(event_id=event.event_id, idempotency_key=event.idempotency_key, sequence=event.sequence)
+            return Identifiers(event_id=event.event_id, idempotency_key=event.idempotency_key, sequence=event.sequence)
         members = self.members
         try:
-            identities = msgspec.convert(members, Identities)
+            identifiers = msgspec.convert(members, Identifiers)
         except msgspec.ValidationError as error:
             raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, _describe_error(error)) from None
         # msgspec also accepts a UUID in upper case or without hyphens.
-        if str(identities.event_id) != members["eventId"]:
+        if str(identifiers.event_id) != members["eventId"]:
             raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "eventId must be a lower-case UUID")
-        return identities
+        return identifiers
 
 
 def parse_payload(payload: bytes) -> ParsedPayload:
@@ -326,7 +326,7 @@ def parse_payload(payload: bytes) -> ParsedPayload:
         if len(payload) <= SMALL_PAYLOAD_BYTES:
             if _is_canonical(payload, event):
                 return ParsedPayload(payload, event)
-        # Check a large payload's canonical form after its signature. `identities` only needs a canonical event id.
+        # Check a large payload's canonical form after its signature. `identifiers` only needs a canonical event id.
         elif _EVENT_ID.decode(payload).event_id == str(event.event_id):
             return ParsedPayload(payload, event, _is_form_checked=False)
     except (ValueError, RecursionError):

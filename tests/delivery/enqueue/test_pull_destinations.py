@@ -11,7 +11,7 @@ from postseal.database.pool import Database, Part
 from postseal.registry.devices import NewInvitation, invite_device
 from postseal.registry.enrolment import enrol
 from postseal.wire import ed25519
-from postseal.wire.identity import sign_proof
+from postseal.wire.proofs import sign_proof
 
 pytestmark = pytest.mark.anyio
 

@@ -13,7 +13,7 @@ import pytest
 from postseal.database.access import Access
 from postseal.delivery.push import http
 from postseal.delivery.push.http import CheckedSender
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, Role
 from postseal.registry.signing_keys import SigningFailed, sign
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.compose import running_service
@@ -87,7 +87,7 @@ async def test_the_worker_contains_its_sender_and_its_scheduler(
 
 async def test_a_verifiers_slip_grants_no_access(access: Access):
     """Regression: the role "device" skipped the checks for devices, and "apollo-staging" allowed the project apollo."""
-    exact = VerifiedIdentity("acme", "d1", "d1", Role.DEVICE, "id", frozenset({"apollo"}))
+    exact = Caller("acme", "d1", "d1", Role.DEVICE, "id", frozenset({"apollo"}))
     verifier = Mock(verify=AsyncMock(return_value=replace(exact, role="device", projects=["apollo"])))
     async with running_service(Settings(), access, verifier=verifier, sender=Mock()) as service:
         assert isinstance(service.sender, CheckedSender)

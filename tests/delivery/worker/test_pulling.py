@@ -18,7 +18,7 @@ from postseal.delivery.pull import ClaimNumber, PullQueue, PullSettlement, PullV
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
 from postseal.errors import Reason
 from postseal.limits import Rate
-from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
+from postseal.registry.authentication import Caller, RateLimited, Role
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
@@ -31,10 +31,10 @@ def pulling_on(database: Database, *, rate: Rate | None = None, max_waiting: int
     return PullQueue(database, rate or Rate(1e6, 10**6), lease_s=LONG_S, max_waiting=max_waiting, clock=clock)
 
 
-def caller(destination: Destination, *projects: str) -> VerifiedIdentity:
+def caller(destination: Destination, *projects: str) -> Caller:
     """The device that a destination belongs to."""
     scope = frozenset(projects or (destination.project,))
-    return VerifiedIdentity(destination.tenant, "owner-1", destination.name, Role.DEVICE, "credential", scope)
+    return Caller(destination.tenant, "owner-1", destination.name, Role.DEVICE, "credential", scope)
 
 
 def pull_destination(access: Access, name: str = "device-01", **options: Any) -> Destination:

@@ -34,7 +34,7 @@ from postseal.delivery.push.proxy import (
     parse_proxy,
 )
 from postseal.delivery.push.responses import MAX_HEAD_BYTES, STATUS_LINE, NoResponse, Response, ResponseReader
-from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer, read_leftover
+from postseal.delivery.push.tls import HandshakesBusy, HandshakeThreads, Layer, Requester, read_leftover
 from postseal.errors import NO_ROUTE
 from postseal.limits import Cache, read_in_slice
 
@@ -291,17 +291,17 @@ class Pool:
         connection.is_reused = True
         return connection
 
-    async def connect(self, origin: Origin, addresses: Sequence[str], caller: Caller, peers: Peers) -> Connection:
+    async def connect(self, origin: Origin, addresses: Sequence[str], requester: Requester, peers: Peers) -> Connection:
         """Connect to the first of the vetted IP addresses that accepts, and record it in `peers`. Raises OSError."""
         peers.has_alternative = len(addresses) > 1
         with self._opening(origin, peers) as connection:
             async with asyncio.timeout(self._timeout_s) as limit:
                 sock, peers.receiver = await self._open_socket(addresses, origin.port, peers.unreachable)
-                await self._attach(connection, origin, caller.within(limit), sock)
+                await self._attach(connection, origin, requester.within(limit), sock)
         return connection
 
     async def connect_by_proxy(
-        self, origin: Origin, addresses: Sequence[str], caller: Caller, peers: Peers
+        self, origin: Origin, addresses: Sequence[str], requester: Requester, peers: Peers
     ) -> Connection:
         """Like `connect`, for the proxy's addresses. For TLS, this also opens a tunnel."""
         proxy, peers.has_alternative = cast("Origin", self.proxy), len(addresses) > 1
@@ -309,7 +309,7 @@ class Pool:
             try:
                 async with asyncio.timeout(self._timeout_s) as limit:
                     sock, peers.proxy = await self._open_socket(addresses, proxy.port, peers.unreachable)
-                    await self._attach(connection, proxy, caller.within(limit), sock)
+                    await self._attach(connection, proxy, requester.within(limit), sock)
             except HandshakesBusy:
                 raise
             except ssl.SSLCertVerificationError as error:
@@ -320,7 +320,7 @@ class Pool:
             if origin.tls:
                 # The proxy's DNS lookup can take longer than connecting. The caller's timeout limits it.
                 async with asyncio.timeout(self._timeout_s if origin.address else None) as limit:
-                    await self._open_tunnel(connection, caller.within(limit))
+                    await self._open_tunnel(connection, requester.within(limit))
         return connection
 
     async def is_proxy_down(self, failure: Exception, address: str | None) -> bool:
@@ -344,7 +344,7 @@ class Pool:
         request = f"OPTIONS * HTTP/1.1\r\nHost: {proxy.authority()}\r\nMax-Forwards: 0\r\n\r\n"
         async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
             nowhere = Origin(tls=False, host="", port=0)
-            connection = await self.connect_by_proxy(nowhere, [address], Caller(""), Peers())
+            connection = await self.connect_by_proxy(nowhere, [address], Requester(""), Peers())
             response = await connection.request(request.encode())
             connection.close()
         return response.status
@@ -442,14 +442,14 @@ class Pool:
         cause = errors - NO_ROUTE or {errno.ENETUNREACH}
         raise OSError(cause.pop() if len(cause) == 1 else None, "No address accepts the connection.")
 
-    async def _attach(self, connection: Connection, peer: Origin, caller: Caller, sock: socket.socket) -> None:
+    async def _attach(self, connection: Connection, peer: Origin, requester: Requester, sock: socket.socket) -> None:
         layer = Layer(self._tls, peer.host.rstrip("."), peer.port, connection) if peer.tls else None
         transport, _ = await asyncio.get_running_loop().create_connection(lambda: layer or connection, sock=sock)
         connection.socket = transport.get_extra_info("socket")
         if layer:
-            await layer.shake_hands(self._threads, caller)
+            await layer.shake_hands(self._threads, requester)
 
-    async def _open_tunnel(self, connection: Connection, caller: Caller) -> None:
+    async def _open_tunnel(self, connection: Connection, requester: Requester) -> None:
         target = connection.origin.authority(default_port=True)
         request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{self.proxy_header}\r\n"
         try:
@@ -463,7 +463,7 @@ class Pool:
         layer = Layer(self._tls, connection.origin.host, connection.origin.port, connection)
         connection.transport.set_protocol(layer)
         layer.connection_made(connection.transport)
-        await layer.shake_hands(self._threads, caller)
+        await layer.shake_hands(self._threads, requester)
 
 
 async def _connect_socket(peer: tuple[str, int]) -> socket.socket:

@@ -304,13 +304,13 @@ class HttpSender:
             with suppress(NoResponse):  # Closing an idle connection is not a failure. Retry once on a new one.
                 return await self._post(connection, attempt)
         attempt.is_connected, attempt.peers = False, Peers(origin.address)
-        caller = tls.Caller(attempt.request.tenant, (limit,))
+        requester = tls.Requester(attempt.request.tenant, (limit,))
         if proxy:
             with paused(limit):
                 proxies = self._proxy_order.sort(origin, await resolve_proxy(proxy), attempt.request.attempt)
-            connection = await self.pool.connect_by_proxy(origin, proxies, caller, attempt.peers)
+            connection = await self.pool.connect_by_proxy(origin, proxies, requester, attempt.peers)
         else:
-            connection = await self.pool.connect(origin, await self._resolve(attempt, limit), caller, attempt.peers)
+            connection = await self.pool.connect(origin, await self._resolve(attempt, limit), requester, attempt.peers)
         return await self._post(connection, attempt)
 
     async def _post(self, connection: Connection, attempt: _Attempt) -> AttemptResult:

@@ -60,15 +60,15 @@ class HandshakesBusy(OSError):
     """Other handshakes occupy the threads, or exceed TENANT_CPU_MS."""
 
 
-class Caller(NamedTuple):
+class Requester(NamedTuple):
     """The tenant that a handshake is charged to, and the timeouts that pause while it waits for a thread."""
 
     tenant: str
     timeouts: tuple[asyncio.Timeout, ...] = ()
 
-    def within(self, timeout: asyncio.Timeout) -> "Caller":
+    def within(self, timeout: asyncio.Timeout) -> "Requester":
         """Add a timeout."""
-        return Caller(self.tenant, (*self.timeouts, timeout))
+        return Requester(self.tenant, (*self.timeouts, timeout))
 
 
 class HandshakeThreads:
@@ -91,9 +91,11 @@ class HandshakeThreads:
         if not self._tenant_cpu.take(tenant, 0).granted:
             raise HandshakesBusy
 
-    async def run(self, step: Callable[[], None], caller: Caller, origin: str, until_s: float) -> Exception | None:
+    async def run(
+        self, step: Callable[[], None], requester: Requester, origin: str, until_s: float
+    ) -> Exception | None:
         """Run `step` and return its exception. Raises HandshakesBusy if it cannot start by loop time `until_s`."""
-        loop, key = asyncio.get_running_loop(), f"{caller.tenant} {origin}"
+        loop, key = asyncio.get_running_loop(), f"{requester.tenant} {origin}"
         outcome: asyncio.Future[Exception | None] = loop.create_future()
 
         def work() -> None:
@@ -108,16 +110,16 @@ class HandshakeThreads:
         def on_done(failure: Exception | None, cpu_ms: int) -> None:
             if cpu_ms > FREE_CPU_MS:
                 self._origin_cpu.take(key, cpu_ms - FREE_CPU_MS, within_s=math.inf)
-                self._tenant_cpu.take(caller.tenant, cpu_ms - FREE_CPU_MS, within_s=math.inf)
+                self._tenant_cpu.take(requester.tenant, cpu_ms - FREE_CPU_MS, within_s=math.inf)
             self._running -= 1
             permits.close()
             if not outcome.cancelled():
                 outcome.set_result(failure)
 
-        with ExitStack() as acquired, paused(*caller.timeouts):
+        with ExitStack() as acquired, paused(*requester.timeouts):
             try:
                 async with asyncio.timeout_at(until_s):
-                    for name, count in ((key, 1), (caller.tenant, TENANT_THREADS), ("all tenants", MAX_THREADS)):
+                    for name, count in ((key, 1), (requester.tenant, TENANT_THREADS), ("all tenants", MAX_THREADS)):
                         semaphore = self._semaphores.setdefault(name, asyncio.Semaphore(count))
                         await semaphore.acquire()
                         acquired.callback(semaphore.release)
@@ -185,22 +187,22 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         """The tenant that owns the connection."""
         return getattr(self._protocol, "tenant", "")
 
-    async def shake_hands(self, threads: HandshakeThreads, caller: Caller) -> None:
+    async def shake_hands(self, threads: HandshakeThreads, requester: Requester) -> None:
         """Complete the handshake, which verifies the peer. Raises OSError. After an exception, only `abort` is safe."""
         self._is_shaking_hands = True
         try:
-            await self._run_handshake(threads, caller)
+            await self._run_handshake(threads, requester)
         finally:
             self._is_shaking_hands = False
             self._deferred_close.close()
 
-    async def _run_handshake(self, threads: HandshakeThreads, caller: Caller) -> None:
-        threads.check_budgets(caller.tenant, self._origin)
+    async def _run_handshake(self, threads: HandshakeThreads, requester: Requester) -> None:
+        threads.check_budgets(requester.tenant, self._origin)
         now = asyncio.get_running_loop().time
         until_s, steps_s = now() + MAX_WAIT_S, 0.0
         while True:
             began_s = now()
-            error = await threads.run(self._tls.do_handshake, caller, self._origin, until_s)
+            error = await threads.run(self._tls.do_handshake, requester, self._origin, until_s)
             steps_s += now() - began_s
             if steps_s > LONG_STEPS_S and self.is_closing():
                 raise HandshakesBusy

@@ -35,7 +35,7 @@ from postseal.device.network.responses import (
     Throttled,
 )
 from postseal.errors import RETRIES, NotEnrolled, Reason, RequestLost, Unreachable
-from postseal.wire import identity
+from postseal.wire import proofs
 from postseal.wire.envelope import BATCH_PATH
 
 RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
@@ -305,7 +305,7 @@ class HttpClient:
         """POST a JSON document, signed with `seed` or the session's key. `wait_s` is the duration of a long poll."""
         body, headers = msgspec.json.encode(document), {"Content-Type": "application/json"}
         if seed := seed or self.session.signing_seed():
-            headers |= identity.sign_request(seed, method="POST", path=path, body=body)
+            headers |= proofs.sign_request(seed, method="POST", path=path, body=body)
         with responses.naming_request(f"POST {path}"):
             return self.request("POST", path, body, headers, wait_s)
 
