@@ -21,6 +21,7 @@ from postseal.device.network import http
 from postseal.device.network.connection import LoginRefused, _proxy_for
 from postseal.device.network.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
+from postseal.sensitive import mask_secrets
 
 
 @pytest.mark.parametrize("proxy", [True, False])
@@ -196,6 +197,7 @@ def test_a_session_pauses_while_a_proxy_refuses_the_login(two_addresses: SSLCont
                 with pytest.raises(Unreachable, match=r"status 407.*USER:PASS.*only Basic") as raised:
                     client.get("/")
                 assert raised.value.code == "proxy_failed"
+                assert mask_secrets(str(raised.value)) == str(raised.value)  # The log once masked the example.
             assert len(requests) == logins
             assert client.session.refusals.paused_until_s <= time.monotonic() + 600
             client.session.refusals.paused_until_s = 0.0

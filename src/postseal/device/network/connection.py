@@ -453,7 +453,7 @@ class Connection:
                 response.begin()
                 if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
                     remedy = (
-                        "put a valid login into HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT."
+                        "put a valid login into HTTPS_PROXY: write USER:PASSWORD@ before the host."
                         " This client supports only Basic logins"
                     )
                     problem = (
