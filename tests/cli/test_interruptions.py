@@ -31,6 +31,8 @@ from postseal.registry import signing_keys
 from postseal.registry.operation import Operator
 from until import until
 
+pytestmark = pytest.mark.system
+
 SEND = ("command", "send", "acme", "apollo", "d1", "proposal-decision", json.dumps(decision()))
 BLOCKED_BY_ME = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
 

@@ -17,6 +17,8 @@ from family import stat_of
 from postseal.device import Device, DeviceError
 from until import until
 
+pytestmark = pytest.mark.system
+
 FORKS_WHILE_IT_WRITES = """
 device = Device(home)
 with device._store.transaction():

@@ -28,6 +28,8 @@ from postseal.device.storage.locks import FileLock
 from postseal.errors import Busy
 from until import WAIT_LIMIT_S, until
 
+pytestmark = pytest.mark.system
+
 
 def test_hung_process_is_a_condition_but_a_busy_one_is_not(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.device.sending.sync.MIN_LOCK_WAIT_S", 0.01)

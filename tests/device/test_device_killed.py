@@ -10,6 +10,8 @@ from plane import Plane, beat, send
 
 from postseal.device import Device
 
+pytestmark = pytest.mark.system
+
 STRIDE = 3
 """An exchange with the service has three steps, so a kill at every third step still interrupts each exchange."""
 

@@ -22,6 +22,8 @@ from postseal.device.storage.store import WAL_FAILED
 from postseal.errors import NotEnrolled
 from postseal.private_files import open_private
 
+pytestmark = pytest.mark.system
+
 
 def send_and_die(home: Path, count: int = 60) -> None:
     """Send events, and leave the files as `kill -9` would."""

@@ -29,7 +29,7 @@ from postseal.service.worker import worker_files
 from postseal.settings import Settings
 from until import until_async, waits_for_lock
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.system]
 
 
 @pytest.fixture
