@@ -504,12 +504,14 @@ def test_invalid_chunks_are_audited(site: ConsoleSite, bare: Tenant, method: str
 
 
 def test_refusals_of_a_session_for_all_tenants_are_audited(site: ConsoleSite, bare: Tenant):
-    """A refusal belongs to a tenant only if the path names an existing project."""
+    """A refusal belongs to a tenant only if the path names an existing tenant or project."""
     visitor = site.sign_in(site.link(read_only=True))
     assert visitor.post(bare.base + RETIRE).status == 403
     assert visitor.get("/invented/apollo/now").status == 404
+    assert visitor.post(f"/{bare.name}/-/{RETIRE}").status == 403
+    assert visitor.post(f"/invented/-/{RETIRE}").status == 404
     query = "SELECT (project, reason)::text FROM audit_events WHERE tenant = %s AND account = 'os:ada'"
-    until(lambda: bare.sql(query) == ["(apollo,role_forbidden)"])
+    until(lambda: sorted(bare.sql(query)) == ["(,role_forbidden)", "(apollo,role_forbidden)"])
     with as_owner(site.access) as owner:
         query = "SELECT FROM platform_audit_events WHERE account = 'os:ada' AND detail ->> 'reason' = 'not_found'"
         until(lambda: owner.execute(query).rowcount > 0)

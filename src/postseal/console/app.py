@@ -162,8 +162,8 @@ class Console:
             refusal = Refusal(page.reason, new_correlation_id(), page.variables.get("error", "")).with_cause(cause)
             caller = request.caller
             # For a session of all tenants, audit under the tenant and project in the path, which `authorise` checked.
-            if caller and not caller.tenant and visit and visit.project != NONE:
-                caller = replace(caller, tenant=visit.tenant, projects=frozenset([visit.project]))
+            if caller and not caller.tenant and visit and visit.tenant != NONE:
+                caller = replace(caller, tenant=visit.tenant, projects=frozenset({visit.project} - {NONE}))
             self._refusals.audit(refusal, caller, request.peer, request.path.get("project"), request.action)
         response = render(page, visit) if isinstance(page, Page) else page
         if visit:
