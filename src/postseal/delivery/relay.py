@@ -363,7 +363,8 @@ class Relay:
             try:
                 data: dict[str, Any] = decode_json(intent.data, dict[str, Any])
             except (ValueError, RecursionError):
-                data, problem = {}, "data is not a JSON object, has a number out of range, or is nested too deep"
+                causes = "a number out of range, a lone surrogate or too deep nesting"
+                data, problem = {}, f"data is not a JSON object, or has {causes}"
             else:
                 problem = describe_excess(data, max_bytes) if len(intent.data) > max_bytes else None
             if problem := problem or describe_reserved(data.get("kind"), intent.idempotency_key):
