@@ -8,7 +8,7 @@ ARGS ?=
 WORKERS ?= 4
 
 .PHONY: bench-device bench-parts bench-fleet bench-sweep help install setup demo test test-system soak check bench bench-large bench-growing bench-outbox lock clean
-.PHONY: bench-console bench-enqueue bench-feed dist dist-files dist-test ha
+.PHONY: bench-connected bench-console bench-enqueue bench-feed dist dist-files dist-test ha
 
 help: ## this list
 	@sed -nE 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 20
@@ -74,6 +74,9 @@ bench-device: $(VENV)/.dev ## measure sending and syncing on a device
 
 bench-enqueue: $(VENV)/.dev ## measure enqueueing over HTTP: one by one, in batches, and to 10,000 devices
 	$(BIN)/python -m bench.enqueue
+
+bench-connected: $(VENV)/.dev ## measure 2,000 devices that wait for commands, and a broadcast to them
+	$(BIN)/python -m bench.connected
 
 bench-parts: $(VENV)/.dev ## time each step of ingest separately
 	$(BIN)/python -m bench.parts

@@ -75,8 +75,8 @@ def enqueue(target: Site, headers: dict[str, str], callers: list[list[int]], req
     return {"rate": round(count / answer["seconds"]), "p50_ms": answer["p50_ms"], **cpu}
 
 
-def broadcast(target: Site, headers: dict[str, str]) -> dict[str, float]:
-    """Send to a list of all devices. Returns the seconds until the response, and until all commands are signed."""
+def broadcast(target: Site, headers: dict[str, str], count: int = DEVICES) -> dict[str, float]:
+    """Send to a list of `count` devices. Returns the seconds until the response, and until all commands are signed."""
     connection = HTTPConnection("127.0.0.1", target.server.port)
 
     def call(method: str, path: str, body: str | None = None) -> Any:
@@ -84,12 +84,14 @@ def broadcast(target: Site, headers: dict[str, str]) -> dict[str, float]:
         return json.load(connection.getresponse())
 
     began_s = time.perf_counter()
-    accepted = call("POST", "", json.dumps(COMMAND | {"devices": [f"device-{number}" for number in range(DEVICES)]}))
+    accepted = call("POST", "", json.dumps(COMMAND | {"devices": [f"device-{number}" for number in range(count)]}))
     accepted_s = time.perf_counter() - began_s
-    while call("GET", f"/{accepted['broadcast']}")["states"]["pending"] < DEVICES:
+    while (shown := call("GET", f"/{accepted['broadcast']}"))["states"]["waiting"]:
         if time.perf_counter() - began_s > 6 * SECONDS:
             raise RuntimeError("the broadcast was not signed")
         time.sleep(0.5)
+    if shown["refused"]:
+        raise RuntimeError(f"commands were refused: {shown['refused'][0]}")
     return {"accepted_s": round(accepted_s, 2), "signed_s": round(time.perf_counter() - began_s, 1)}
 
 

@@ -70,10 +70,20 @@ def enqueue(found: Results) -> str:
     )
 
 
+def connected(found: Results) -> str:
+    """Devices that wait for commands."""
+    cores = found["idle_cores"]
+    return (
+        f"{found['devices']:,} idle devices use {cores['server']} cores in the service and {cores['postgres']} in "
+        f"PostgreSQL.\nThey have all claimed a broadcast's command after {found['broadcast_claimed_s']} s.\n"
+    )
+
+
 TABLES: Final[Mapping[str, Callable[[Results], str]]] = {
     "ingest": ingest,
     "feed": feed,
     "enqueue": enqueue,
+    "connected": connected,
     "device": device,
 }
 
