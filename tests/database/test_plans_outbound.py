@@ -14,7 +14,7 @@ from fleet import as_owner
 from orders import Recipient, new_recipient
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
-from postseal.delivery import broadcast_queue, commands, pull
+from postseal.delivery import broadcast_queue, commands, pull, waiting
 from postseal.delivery.dead_letters import (
     COUNT,
     DISMISS_LISTED,
@@ -194,6 +194,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("find claimed", FIND_CLAIMED, [("queue_push", {"tenant", "stream", "stage"})]),
     ("renew", RENEW, [QUEUE, QUEUE]),
     ("destinations of a device", pull.DESTINATIONS, [NAME]),
+    ("due for waiting devices", waiting.FIND_DUE, [NAME, in_queue("pull"), HEAD]),
     ("leases of a device", pull.FIND_LEASES, [in_queue("pull"), DESTINATION, PAYLOAD]),
     ("renew for a device", pull.RENEW_LEASES, [PULL_STAGE, DESTINATION, PAYLOAD, QUEUE, QUEUE]),
     ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [FENCE, DESTINATION, HEALTH] + [in_queue("push"), HEAD]),

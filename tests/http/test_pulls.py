@@ -25,6 +25,7 @@ from postseal.database.access import Access
 from postseal.delivery import pull
 from postseal.delivery.pull import PullQueue
 from postseal.delivery.queue import Lease
+from postseal.delivery.waiting import MAX_WAITING_PER_DEVICE
 from postseal.registry import authentication
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
@@ -213,7 +214,7 @@ def test_enqueue_in_the_same_process_wakes_a_waiting_claim(
     access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The poll interval is a minute, so polling cannot make this test pass."""
-    monkeypatch.setattr(pull, "POLL_INTERVAL_S", 60.0)
+    monkeypatch.setattr("postseal.delivery.waiting.POLL_INTERVAL_S", 60.0)
     with signing_site(access, folder) as site, site.client() as waiting:
         puller = new_puller(new_publisher(site, folder))
         waiting.send(puller.request(CLAIM, {"wait": 30}))
@@ -226,7 +227,7 @@ def test_enqueue_in_the_same_process_wakes_a_waiting_claim(
 def test_disconnected_device_claims_nothing(
     access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch, requests: int
 ) -> None:
-    monkeypatch.setattr(pull, "POLL_INTERVAL_S", 60.0)
+    monkeypatch.setattr("postseal.delivery.waiting.POLL_INTERVAL_S", 60.0)
     looked, look = queue.Queue[PullQueue](), PullQueue._claim
 
     async def claim(self: PullQueue, *arguments: Any) -> list[Lease]:
@@ -240,8 +241,8 @@ def test_disconnected_device_claims_nothing(
         with site.client() as leaving:
             leaving.send(b"".join(puller.request(CLAIM, {"wait": 30}) for _ in range(requests)))
             waiting = looked.get()
-            assert waiting.waiting == 1
-        until(lambda: waiting.waiting == 0, within_s=25)  # The claim would end by itself after 30 s.
+            assert waiting.waiting.count == 1
+        until(lambda: waiting.waiting.count == 0, within_s=25)  # The claim would end by itself after 30 s.
         puller.enqueue()
         assert [item["attempt"] for item in puller.claim()] == [1]
 
@@ -372,11 +373,11 @@ def test_delayed_replays_are_limited_and_end_with_their_connection_or_the_servic
             staying = clients.enter_context(site.client())
             staying.send(recorded)
             with ExitStack() as leaving:
-                for _ in range(pull.MAX_WAITING_PER_DEVICE - 1):
+                for _ in range(MAX_WAITING_PER_DEVICE - 1):
                     leaving.enter_context(site.client()).send(recorded)
-                until(lambda: bool(queues) and queues[0].waiting == pull.MAX_WAITING_PER_DEVICE)
+                until(lambda: bool(queues) and queues[0].waiting.count == MAX_WAITING_PER_DEVICE)
                 assert site.ask(recorded).reason == "claim_repeated"
-            until(lambda: queues[0].waiting == 1)
+            until(lambda: queues[0].waiting.count == 1)
         assert staying.answer().reason == "claim_repeated"
 
 

@@ -23,20 +23,18 @@ from postseal.delivery import pending, queue
 from postseal.delivery.commands import find_answered
 from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement, StateChange
 from postseal.delivery.reports import Reports
+from postseal.delivery.waiting import WaitingClaims
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.registry.authentication import Caller, RateLimited
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
-from postseal.tasks import Waiters
 from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES
 
-POLL_INTERVAL_S = 1.0
 CLEANUP_S = 1.0
 """Time that even a claim without a wait may spend on expired and exhausted deliveries to reach a live one."""
 MAX_LEASED_BYTES = queue.CLAIM_BYTES["pull"] + MAX_PAYLOAD_BYTES  # The last delivery of a claim may exceed its limit.
 MAX_WAIT_S = 60.0
-MAX_WAITING_PER_DEVICE = 4
 REPEAT_DELAY_S = 0.5  # The refusal of a claim's second copy waits this long, in addition to the claim's own wait.
 MAX_REPEAT_WAIT_S = 3.0  # Limits that own wait, because a device's timeout must cover the sum.
 CACHE_TTL_S = 5.0
@@ -197,11 +195,7 @@ def _settle_by_results(leases: Sequence[Lease], has_succeeded: dict[UUID, bool])
 
 
 class PullQueue:
-    """Serves claims and settlements for authenticated devices. Every coroutine can raise Unavailable.
-
-    At most `max_waiting` claims wait at once, half of that per tenant, and MAX_WAITING_PER_DEVICE per device. Further
-    claims return immediately. Delayed repeats share the first two limits, and have their own limit per device.
-    """
+    """Serves claims and settlements for authenticated devices. Every coroutine can raise Unavailable."""
 
     def __init__(
         self,
@@ -209,7 +203,6 @@ class PullQueue:
         rate: Rate,
         *,
         lease_s: float,
-        max_waiting: int,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._limiter = RateLimiter(rate, clock)
@@ -218,15 +211,10 @@ class PullQueue:
         self._clock = clock
         self._reports = Reports()
         self.outcomes = Outcomes()
-        self._waiters = Waiters(max_waiting, per_topic=MAX_WAITING_PER_DEVICE)
+        self.waiting = WaitingClaims(database)
         self._destinations: Cache[tuple[str, str | None, frozenset[str]], PullDestinations] = Cache(
             entries=CACHE_ENTRIES, ttl_s=CACHE_TTL_S, clock=clock
         )
-
-    @property
-    def waiting(self) -> int:
-        """The number of waiting claims."""
-        return self._waiters.by_tenant.total()
 
     async def record_claim_number(self, number: ClaimNumber) -> None:
         """Prevent replays of a claim. Raises ClaimRepeated unless `number` is the highest so far for the key."""
@@ -244,7 +232,7 @@ class PullQueue:
 
         The second copy must not lease in its place: it may be a replay.
         """
-        with self._waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}/repeats") as waiter:
+        with self.waiting.waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}/repeats") as waiter:
             if waiter.may_wait:
                 await waiter.wait(min(wait_s, MAX_REPEAT_WAIT_S) + REPEAT_DELAY_S)
 
@@ -314,14 +302,15 @@ class PullQueue:
         skip = set(skip)
         if wait_s <= 0:
             return await self._claim(caller, skip, deadline_s, lease)
-        with self._waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}") as waiter:
+        with self.waiting.register(caller) as waiter:
             waiter.projects = caller.projects.difference(skip)
-            while True:
-                leases = await self._claim(caller, skip, deadline_s, lease)
-                remaining_s = deadline_s - self._clock()
-                if leases or remaining_s <= 0 or not waiter.may_wait:
-                    return leases
-                await waiter.wait(min(remaining_s, POLL_INTERVAL_S * _random.uniform(0.75, 1)))
+            leases = await self._claim(caller, skip, deadline_s, lease)
+            while not leases and waiter.may_wait and (remaining_s := deadline_s - self._clock()) > 0:
+                waiter.projects -= skip  # `_claim` adds the projects that the device has left.
+                async with self.waiting.wait(caller.tenant, waiter, remaining_s):
+                    if waiter.may_wait:  # A shutdown also wakes the claims, but thousands of queries would delay it.
+                        leases = await self._claim(caller, skip, deadline_s, lease)
+            return leases
 
     async def settle(self, caller: Caller, items: Sequence[PullSettlement]) -> list[bool]:
         """Settle leases. Return for each item whether it took effect; the others are fenced.
@@ -362,16 +351,10 @@ class PullQueue:
         if released:
             await self._database.transact(lambda connection: queue.settle(connection, tenant, released), tenant=tenant)
 
-    def wake(self, tenant: str, project: str, device: str) -> None:
-        """Make the device's claims that wait for this project poll now."""
-        for waiter in self._waiters.by_topic.get(f"{tenant}/{device}", ()):
-            if project in waiter.projects:
-                waiter.woken.set()
-
     def end(self) -> None:
         """Make all current and future claims return without waiting."""
         self._reports.flush()
-        self._waiters.end()
+        self.waiting.end()
 
     def _take_permit(self, caller: Caller) -> None:
         quota = self._limiter.take(f"{caller.tenant}/{caller.device}/sync-delivery")
@@ -411,7 +394,8 @@ class PullQueue:
                 with suppress(Unavailable):  # Their leases then expire, and the other commands need not wait for that.
                     await self.settle(caller, _settle_by_results(claimed.leases, answered))
             leases = [lease for lease in claimed.leases if lease.delivery not in answered]
-            if leases or not (claimed.ended or answered) or self._waiters.has_ended or self._clock() >= deadline_s:
+            is_over = self.waiting.waiters.has_ended or self._clock() >= deadline_s
+            if leases or not (claimed.ended or answered) or is_over:
                 # The stream ids are cached, and a restore can give them to another device.
                 return [lease for lease in leases if lease.destination == caller.device]
             expire = partial(pending.expire_heads, tenant=caller.tenant, streams=streams)

@@ -74,6 +74,21 @@ HEAD: LiteralString = """
 """
 """The only delivery that an ordered destination `d` may send now. An unordered destination has no head."""
 
+_DUE: LiteralString = """
+    SELECT g.stage, q.due_at
+    FROM unnest(ARRAY['fresh', 'retry', 'leased']) AS g (stage)
+    CROSS JOIN LATERAL (
+        SELECT q.due_at FROM queue q
+        WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.mode = '{mode}' AND q.stage = g.stage
+          AND d.unordered AND d.disabled_at IS NULL AND q.due_at <= statement_timestamp()
+        ORDER BY q.due_at LIMIT 1
+    ) AS q
+    UNION ALL
+    SELECT stage, due_at FROM ({head}) AS head WHERE due_at <= statement_timestamp()
+""".replace("{head}", HEAD)
+DUE: dict[Mode, LiteralString] = {mode: _DUE.replace("{mode}", mode) for mode in ("push", "pull")}
+"""For each stage, the oldest delivery that is due at the destination `d`."""
+
 COUNT_SETTLED: LiteralString = """health AS MATERIALIZED (
     SELECT h.tenant, h.stream, e.number
     FROM (SELECT tenant, stream, count(*) AS number FROM {rows} GROUP BY tenant, stream) AS e

@@ -19,7 +19,7 @@ from postseal.database import arrays
 from postseal.database.exchange import Statement
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import read_rows
-from postseal.delivery.queue import HEAD, SOLE_WORKER
+from postseal.delivery.queue import DUE, SOLE_WORKER
 from postseal.rules.flow import Flow
 
 STREAMS_PER_BATCH = 100
@@ -76,20 +76,6 @@ class Due(Struct, frozen=True, gc=False):
     """The id of the worker with that success if it has recently asked to send alone, or 0."""
 
 
-DUE_PUSHES: LiteralString = """
-    SELECT g.stage, q.due_at
-    FROM unnest(ARRAY['fresh', 'retry', 'leased']) AS g (stage)
-    CROSS JOIN LATERAL (
-        SELECT q.due_at FROM queue q
-        WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.mode = 'push' AND q.stage = g.stage
-          AND d.unordered AND d.disabled_at IS NULL AND q.due_at <= statement_timestamp()
-        ORDER BY q.due_at LIMIT 1
-    ) AS q
-    UNION ALL
-    SELECT stage, due_at FROM ({head}) AS head WHERE due_at <= statement_timestamp()
-""".replace("{head}", HEAD)
-"""For each stage, the oldest delivery that a worker could claim from the push destination `d`."""
-
 # `streams` lists the push destinations that have queued deliveries.
 # It is a loose index scan, which jumps from one stream to the next, so the size of a backlog does not matter.
 # The arithmetic accepts infinite times, because an error would stop the pushes of all tenants.
@@ -130,7 +116,7 @@ LEFT JOIN LATERAL (
     WHERE d.disabled_at IS NULL AND (SELECT true FROM fences WHERE fences.tenant = s.tenant) IS NULL
       AND h.paused_until > statement_timestamp() IS NOT TRUE
 ) AS due ON true
-""".replace("{due_pushes}", DUE_PUSHES).replace("{sole_worker}", SOLE_WORKER)
+""".replace("{due_pushes}", DUE["push"]).replace("{sole_worker}", SOLE_WORKER)
 _FIND_DUE = Statement(FIND_DUE)
 
 

@@ -11,9 +11,8 @@ from psycopg.rows import dict_row
 from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import PLAN_EACH_TIME, SET_PLANS, Connection
 from postseal.delivery.destinations import FAILING
-from postseal.delivery.queue import HEAD
+from postseal.delivery.queue import DUE, HEAD
 from postseal.delivery.relay import IS_BLOCKING
-from postseal.delivery.schedule import DUE_PUSHES
 from postseal.feed import subscriptions
 from postseal.feed.pusher import WEBHOOKS_OVERDUE
 from postseal.logs import logging_errors
@@ -194,7 +193,7 @@ CROSS JOIN LATERAL (
     ) AS behind
     WHERE head.stage = 'leased' AND h.failing_since IS NULL
 ) AS first
-""".replace("{due_pushes}", DUE_PUSHES).replace("{head}", HEAD)
+""".replace("{due_pushes}", DUE["push"]).replace("{head}", HEAD)
 
 
 async def read_overdue(connection: Connection) -> Gauges:

@@ -115,14 +115,14 @@ async def running_service(
     reads, notify = (new_pool(access.of(Part.INGEST), size=size) for size in (READ_POOL_SIZE, 1))
     pools = {Pool.INGEST: ingest, Pool.ADMIN: admin, Pool.READS: reads, Pool.DELIVERY: delivery}
 
-    pulling = PullQueue(delivery, sync_rate, lease_s=settings.lease_s, max_waiting=settings.max_waiting_reads)
+    pulling = PullQueue(delivery, sync_rate, lease_s=settings.lease_s)
     gate = WriteGate(access.disk)
 
     def on_commit(tenant: str, new: Sequence[Enqueued]) -> None:
         if any(each.needs_worker for each in new):
             on_enqueue()
         for project, destination in {(each.project, each.destination) for each in new}:
-            pulling.wake(tenant, project, destination)
+            pulling.waiting.wake(tenant, project, destination)
 
     authenticator = Authenticator(
         verifier or TokenVerifier(ingest), Rate(settings.peer_permits_per_s, settings.peer_burst), clock
@@ -189,6 +189,7 @@ async def running_service(
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(_open_pools(*pools.values(), notify))
         await stack.enter_async_context(waiting.running())
+        stack.callback(pulling.end)
         await stack.enter_async_context(committer.running())
         if sender is None:
             await stack.enter_async_context(default_sender)

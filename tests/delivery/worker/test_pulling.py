@@ -1,6 +1,7 @@
 """Pull delivery: a device claims and settles only its own deliveries."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 from unittest.mock import AsyncMock
@@ -16,7 +17,8 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery.pull import ClaimNumber, PullQueue, PullSettlement, PullVerdict
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
-from postseal.errors import Reason
+from postseal.delivery.waiting import MAX_WOKEN, find_due_devices
+from postseal.errors import Reason, Unavailable
 from postseal.limits import Rate
 from postseal.registry.authentication import Caller, RateLimited, Role
 from until import until_async, waits_for_lock
@@ -25,10 +27,10 @@ pytestmark = pytest.mark.anyio
 NUMBER = ClaimNumber("acme", "device-01", "keyid", 1)  # No newer claim is recorded.
 
 
-def pulling_on(database: Database, *, rate: Rate | None = None, max_waiting: int = 10) -> PullQueue:
+def pulling_on(database: Database, *, rate: Rate | None = None) -> PullQueue:
     """Claims and settlements of devices."""
     clock = asyncio.get_running_loop().time
-    return PullQueue(database, rate or Rate(1e6, 10**6), lease_s=LONG_S, max_waiting=max_waiting, clock=clock)
+    return PullQueue(database, rate or Rate(1e6, 10**6), lease_s=LONG_S, clock=clock)
 
 
 def caller(destination: Destination, *projects: str) -> Caller:
@@ -47,6 +49,14 @@ def settlement(
 ) -> PullSettlement:
     """Build a device's settlement for a lease."""
     return PullSettlement(lease.project, lease.sequence, lease.attempt, lease.token, verdict, retry_after_s)
+
+
+def spy_on_polls(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+    """Make the polls for waiting claims frequent, and record their queries."""
+    monkeypatch.setattr("postseal.delivery.waiting.POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr("postseal.delivery.waiting.find_due_devices", polls := AsyncMock(wraps=find_due_devices))
+    polls.__name__ = "find_due_devices"
+    return polls
 
 
 async def test_a_device_claims_and_settles_only_its_own_deliveries(access: Access, database: Database):
@@ -232,14 +242,14 @@ async def test_a_long_poll_tries_a_project_that_the_device_has_left_only_once(
         access,
         "INSERT INTO devices (tenant, device, account, left_projects) VALUES ('acme', 'device-01', 'o', '{gemini}')",
     )
-    monkeypatch.setattr("postseal.delivery.pull.POLL_INTERVAL_S", 0.001)
-    pulling = pulling_on(database)
-    monkeypatch.setattr(pulling, "_claim_once", polls := AsyncMock(wraps=pulling._claim_once))
+    pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
+    monkeypatch.setattr(pulling, "_claim_once", claims := AsyncMock(wraps=pulling._claim_once))
     waiting = asyncio.create_task(pulling.claim(caller(current, "apollo", "gemini"), NUMBER, wait_s=LONG_S))
     await until_async(lambda: polls.call_count > 5)
     fill(access, current, 1)
     assert [lease.project for lease in await waiting] == ["apollo"]
-    assert sum(left.stream in each.args[1] for each in polls.call_args_list) == 1
+    assert sum(left.stream in each.args[1] for each in claims.call_args_list) == 1
+    assert len(claims.call_args_list) <= 4
 
 
 async def test_a_long_poll_returns_when_a_delivery_arrives(
@@ -251,29 +261,105 @@ async def test_a_long_poll_returns_when_a_delivery_arrives(
 
     async def comes(*, woken: bool) -> None:
         waiting = asyncio.create_task(pulling.claim(caller(destination), NUMBER, wait_s=LONG_S))
-        await until_async(lambda: pulling.waiting == 1)
+        await until_async(lambda: pulling.waiting.count == 1)
         fill(access, destination, 1)
         if woken:
-            [waiter] = pulling._waiters.by_topic["acme/device-01"]
-            pulling.wake("acme", "zeus", "device-01")
+            [waiter] = pulling.waiting.waiters.by_topic["acme/device-01"]
+            pulling.waiting.wake("acme", "zeus", "device-01")
             assert not waiter.woken.is_set()
-            pulling.wake("acme", "apollo", "device-01")
+            pulling.waiting.wake("acme", "apollo", "device-01")
         assert len(await asyncio.wait_for(waiting, 40)) == 1
 
     await comes(woken=False)
-    monkeypatch.setattr("postseal.delivery.pull.POLL_INTERVAL_S", LONG_S)
+    monkeypatch.setattr("postseal.delivery.waiting.POLL_INTERVAL_S", LONG_S)
     await comes(woken=True)
 
 
-async def test_long_polls_are_limited_per_device_and_tenant_and_end_on_shutdown(access: Access, database: Database):
+async def test_waiting_claims_share_their_queries(access: Access, database: Database, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each waiting claim ran a transaction per second, so 1,000 idle devices saturated a process."""
+    monkeypatch.setattr("postseal.delivery.waiting.DESTINATIONS_PER_QUERY", 2)
+    destinations = [pull_destination(access, f"device-{number}") for number in range(5)]
+    pull_destination(access, "device-0", tenant="globex", queued=1)
+    pull_destination(access, "device-0", project="gemini", queued=1)
+    for each in destinations[1:3]:
+        fill(access, each, 1)
+    sql(access, "UPDATE queue SET due_at = now() + interval '1 hour' WHERE stream = %s", [destinations[1].stream])
+    destinations[2].disable()
+    pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
+    monkeypatch.setattr(pulling, "_claim_once", claims := AsyncMock(wraps=pulling._claim_once))
+    waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in destinations]
+    await until_async(lambda: polls.call_count > 30 and claims.call_count >= len(destinations))
+    assert claims.call_count == len(destinations)
+    fill(access, destinations[4], 1)
+    assert len(await asyncio.wait_for(waiting[4], 40)) == 1
+    pulling.end()
+    assert not any(await asyncio.gather(*waiting[:4]))
+
+
+@pytest.mark.parametrize("is_ordered", [False, True])
+async def test_a_waiting_claim_gets_a_retry_and_an_expired_lease(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, is_ordered: bool
+):
+    device = caller(pull_destination(access, queued=1))
+    sql(access, "UPDATE destinations SET unordered = %s", [not is_ordered])
+    pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
+    await pulling.settle(
+        device, [settlement(lease, PullVerdict.RETRY, 600) for lease in await pulling.claim(device, NUMBER)]
+    )
+    for attempt in (2, 3):
+        polls.reset_mock()
+        waiting = asyncio.create_task(pulling.claim(device, NUMBER, wait_s=60))
+        await until_async(lambda: polls.call_count > 5)
+        make_all_due(access)
+        assert [lease.attempt for lease in await asyncio.wait_for(waiting, 40)] == [attempt]
+
+
+@pytest.mark.parametrize("error", [Unavailable("the database is down"), RuntimeError()])
+async def test_claims_query_for_themselves_while_their_poll_fails(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, error: Exception
+):
+    destination, pulling, polls = pull_destination(access), pulling_on(database), spy_on_polls(monkeypatch)
+    polls.side_effect = error
+    waiting = asyncio.create_task(pulling.claim(caller(destination), NUMBER, wait_s=60))
+    await until_async(lambda: polls.call_count > 5)
+    fill(access, destination, 1)
+    assert len(await asyncio.wait_for(waiting, 40)) == 1
+
+
+async def test_a_broadcast_wakes_few_claims_at_once_and_delays_no_other_project(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: thousands of claims waited for the tenant's connections, and most of them were refused."""
+    fleet = [pull_destination(access, f"device-{number}") for number in range(3 * MAX_WOKEN)]
+    other, pulling = pull_destination(access, "other", project="gemini"), pulling_on(database)
+    running, may_end = Counter[str | None](), asyncio.Event()
+
+    async def claim_slowly(device: Caller, *_: object) -> list[str]:
+        running[device.device] += 1
+        if running[device.device] > 1 and device.device != other.name:
+            await may_end.wait()
+        return ["lease"] * (running[device.device] - 1)
+
+    monkeypatch.setattr(pulling, "_claim", claim_slowly)
+    waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in (*fleet, other)]
+    await until_async(lambda: running.total() == len(waiting))
+    for each in (*fleet, other):
+        pulling.waiting.wake("acme", each.project, each.name)
+    assert await asyncio.wait_for(waiting[-1], 40)
+    assert running.total() == len(waiting) + MAX_WOKEN + 1
+    may_end.set()
+    assert all(await asyncio.wait_for(asyncio.gather(*waiting), 40))
+
+
+async def test_long_polls_are_limited_per_device_and_end_on_shutdown(access: Access, database: Database):
     greedy, other = caller(pull_destination(access)), caller(pull_destination(access, "device-02"))
     foreign = caller(pull_destination(access, tenant="globex"))
-    pulling = pulling_on(database, max_waiting=10)
+    pulling = pulling_on(database)
     assert await pulling.claim(greedy, NUMBER, wait_s=0.05) == []
     devices = [greedy] * 5 + [other, other, foreign]
     claims = [asyncio.create_task(pulling.claim(device, NUMBER, wait_s=60)) for device in devices]
     async with asyncio.timeout(50):
-        assert (await claims[4], await claims[6], pulling.waiting) == ([], [], 6)
+        assert (await claims[4], pulling.waiting.count) == ([], 7)
         pulling.end()
         assert not any(await asyncio.gather(*claims, pulling.claim(other, NUMBER, wait_s=60)))
 
@@ -289,7 +375,7 @@ async def test_a_cancelled_long_poll_frees_its_capacity(access: Access, database
         waiting.cancel()
         async with asyncio.timeout(25):
             await asyncio.wait({waiting})
-        assert (pulling.waiting, pulling._waiters.by_topic) == (0, {})
+        assert (pulling.waiting.count, pulling.waiting.waiters.by_topic) == (0, {})
 
 
 async def test_a_claim_whose_caller_leaves_leases_nothing_and_keeps_its_connection(
