@@ -245,11 +245,13 @@ async def test_a_long_poll_tries_a_project_that_the_device_has_left_only_once(
     pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
     monkeypatch.setattr(pulling, "_claim_once", claims := AsyncMock(wraps=pulling._claim_once))
     waiting = asyncio.create_task(pulling.claim(caller(current, "apollo", "gemini"), NUMBER, wait_s=LONG_S))
-    await until_async(lambda: polls.call_count > 5)
+    await until_async(lambda: polls.call_count > 30 and claims.call_count > 1)
+    polls.reset_mock()
+    await until_async(lambda: polls.call_count > 30)
+    assert claims.call_count <= 4  # Polls can wake the claim until it has learnt that the device has left.
     fill(access, current, 1)
     assert [lease.project for lease in await waiting] == ["apollo"]
     assert sum(left.stream in each.args[1] for each in claims.call_args_list) == 1
-    assert len(claims.call_args_list) <= 4
 
 
 async def test_a_long_poll_returns_when_a_delivery_arrives(
@@ -285,6 +287,7 @@ async def test_waiting_claims_share_their_queries(access: Access, database: Data
         fill(access, each, 1)
     sql(access, "UPDATE queue SET due_at = now() + interval '1 hour' WHERE stream = %s", [destinations[1].stream])
     destinations[2].disable()
+    sql(access, "UPDATE destinations SET unordered = false")
     pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
     monkeypatch.setattr(pulling, "_claim_once", claims := AsyncMock(wraps=pulling._claim_once))
     waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in destinations]
@@ -293,7 +296,9 @@ async def test_waiting_claims_share_their_queries(access: Access, database: Data
     fill(access, destinations[4], 1)
     assert len(await asyncio.wait_for(waiting[4], 40)) == 1
     pulling.end()
+    claims.reset_mock()
     assert not any(await asyncio.gather(*waiting[:4]))
+    assert not claims.called
 
 
 @pytest.mark.parametrize("is_ordered", [False, True])
