@@ -318,7 +318,7 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         operator.warnings.add(
             f"the broadcast skipped unknown or retired devices, such as {', '.join(accepted.unknown)}"
         )
-    if accepted.new and (left := [device for device in left if device not in accepted.unknown]):
+    if accepted.new and left:
         problem = f"some devices have left this project, such as {', '.join(left)}"
         operator.warnings.add(f"{problem}: their commands wait until you invite them again")
     if not accepted.new:

@@ -173,6 +173,7 @@ async def enqueue_one(operator: Operator, project: str, item: DeliveryRequest) -
 FIND_LEFT: LiteralString = """
 SELECT device FROM devices
 WHERE tenant = %(tenant)s AND device = ANY (%(devices)s::text[]) AND %(project)s = ANY (left_projects)
+  AND retired_at IS NULL
 ORDER BY device LIMIT 20
 """
 
@@ -180,7 +181,7 @@ ORDER BY device LIMIT 20
 async def find_left_devices(operator: Operator, project: str, devices: list[str]) -> list[str]:
     """Return up to 20 of the devices that have left the project.
 
-    Call this before a send. If it failed afterwards, its error would hide that the command is committed.
+    Call this before a send. After the send, an error of this query would hide that the command is committed.
     """
     return await operator.transact(Operator.fetch, str, FIND_LEFT, devices=arrays.texts(devices), project=project)
 
