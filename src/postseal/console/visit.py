@@ -96,8 +96,8 @@ class Visit:
         is_other_tenant = self.grant.tenant is not None and self.tenant not in (NONE, self.grant.tenant)
         if is_other_tenant or not (self.project == NONE or await self.fetch(Request, query)):
             raise Refused(Reason.NOT_FOUND, "this session has no such project: choose another, or sign in again")
-        is_chosen = self.grant.tenant is None and self.tenant != NONE and self.project == NONE
-        if is_chosen and not await self.fetch(Request, "SELECT FROM tenants WHERE tenant = %(tenant)s"):
+        names_only_tenant = self.grant.tenant is None and self.tenant != NONE and self.project == NONE
+        if names_only_tenant and not await self.fetch(Request, "SELECT FROM tenants WHERE tenant = %(tenant)s"):
             raise Refused(Reason.NOT_FOUND, "there is no such tenant: choose another")
 
     def may_run(self, name: str) -> bool:

@@ -194,7 +194,7 @@ class Device:
         If batches time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
         A request times out within 40 s, or 70 s after a timeout in an earlier run.
         Repeated timeouts extend that to 4 minutes.
-        At its end, the call waits up to 50 s for the upkeep, which renews credentials, reports and retries events.
+        At its end, the call waits up to 50 s for the upkeep, such as a renewal, a report or a remote retry.
         If the upkeep queues events, the call sends them too, in up to two further rounds.
         A large event that timed out gets another attempt of up to 10 minutes.
         If another sync is running, the call succeeds once these events are sent. It raises Busy if the other sync

@@ -324,7 +324,7 @@ class Authenticator:
                     self._refused.put(digest, value=True)
 
     async def identify(self, peer: str, credential: str | None, advice: str = BEARER_ADVICE) -> Caller:
-        """Return the credential's caller. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
+        """Authenticate a request. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
         digest = _digest(credential)
         caller = self._verified.get(digest) or await self._identify_anew(peer, credential, digest, advice)
         limit_set = self._choose_limit_set(f"{caller.tenant}/{caller.device}", peer) if caller.device else 0

@@ -87,7 +87,7 @@ async def find_expiry(connection: Connection, tenant: str, device: str, credenti
 
 
 async def is_revoked(connection: Connection, tenant: str, credential_id: str) -> bool:
-    """Whether the credential is revoked, which the cached caller may not show yet. Lock the device first."""
+    """Whether the credential is revoked, which a cached `Caller` may not show yet. Lock the device first."""
     try:
         parameters = (UUID(credential_id), tenant)
     except ValueError:  # The credential comes from another verifier.

@@ -185,11 +185,11 @@ async def enrol(
         # request could lock the device out.
         token = generate_credential()
         new_id, earlier = str(token.credential_id), invitation.credential_id
-        identity = Caller(tenant, invitation.account, device, Role.DEVICE, new_id, frozenset(projects))
-        expires_at = await credentials.insert(connection, identity, token.secret_hash, credential_lifetime_s, earlier)
+        caller = Caller(tenant, invitation.account, device, Role.DEVICE, new_id, frozenset(projects))
+        expires_at = await credentials.insert(connection, caller, token.secret_hash, credential_lifetime_s, earlier)
         await connection.execute(SPEND_INVITATION, (keyid, proof_hash, new_id, invitation_hash))
         detail = {"credentialId": new_id, "addsKey": invitation.adds_key, "again": is_repeat}
-        await _audit(connection, identity, "device.enrol", keyid=keyid, projects=projects, **detail)
+        await _audit(connection, caller, "device.enrol", keyid=keyid, projects=projects, **detail)
         [created_at_us] = await (await connection.execute(TENANT_CREATED_AT_US, [tenant])).fetchone() or _refuse()
         return Enrolled(tenant, created_at_us, device, projects, keyid, token.reveal(), expires_at, is_repeat)
 
@@ -390,10 +390,10 @@ async def recover_credential(
             return expires_at
         cursor = await connection.execute(FIND_RECOVERABLE, {"tenant": tenant, "device": device, "keyid": keyid})
         expired_id, account, projects = await cursor.fetchone() or _refuse()
-        identity = Caller(tenant, account, device, Role.DEVICE, str(new_id), frozenset(projects))
-        expires_at = await credentials.insert(connection, identity, secret_hash, lifetime_s, renewed_from=expired_id)
+        caller = Caller(tenant, account, device, Role.DEVICE, str(new_id), frozenset(projects))
+        expires_at = await credentials.insert(connection, caller, secret_hash, lifetime_s, renewed_from=expired_id)
         detail = {"credentialId": str(new_id), "renewedFrom": str(expired_id), "keyid": keyid}
-        await _audit(connection, identity, "device.recover-credential", **detail)
+        await _audit(connection, caller, "device.recover-credential", **detail)
         return expires_at
 
     return await database.transact(work, tenant=tenant)

@@ -93,7 +93,7 @@ class Handling:
     unstarted: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])
     # The verdicts that `dispatch` is about to return. A signal can end the call before it does.
     verdicts: dict[UUID, str] = field(default_factory=dict[UUID, str])
-    is_working_locally: bool = False  # The calling thread handles commands, so a stop says nothing about the network.
+    is_working_locally: bool = False  # If the call is stopped now, the network is not to blame.
     # Guards the waiting results. It is reentrant, because a signal handler takes it in `Receiver.prepare_exit`.
     # The lambda looks up the class late, because gevent may replace it after this import.
     lock: threading.RLock = field(default_factory=lambda: threading.RLock())  # noqa: PLW0108
