@@ -179,8 +179,6 @@ class Waiter:
     after: int
     may_wait: bool
     """False if a limit is reached or the service is stopping. The request must then respond without waiting."""
-    projects: frozenset[str] = frozenset()
-    """The projects that a device's claim waits for."""
     woken: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def wait(self, timeout_s: float) -> bool:

@@ -15,7 +15,7 @@ from plane import BOOT_ID, PROJECT, Opened, Plane, beat, send, set_url
 from fleet import as_owner
 from postseal.cli import own_device
 from postseal.device import Command, Device, HomeUnusable, NotEnrolled, OutboxFull, Reject, Unreachable, system
-from postseal.device.network.http import CLAIM_PATH, HttpClient
+from postseal.device.network.http import HttpClient
 from postseal.device.network.responses import Response
 from postseal.device.receiving import claims, dispatch, receive, trust
 from postseal.device.system import uptime_s
@@ -25,6 +25,7 @@ from postseal.registry.keys import KeyName
 from postseal.registry.signing_keys import write_key
 from postseal.settings import Settings
 from postseal.wire import ed25519
+from postseal.wire.envelope import CLAIM_PATH
 from postseal.wire.keyset import KeysetRefused, KeysetUntrusted
 
 SETTLE = "/v1/deliveries/settle"

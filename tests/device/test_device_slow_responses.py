@@ -12,10 +12,10 @@ from plane import Opened, Plane, problems, send, set_url
 
 from postseal.device import Device, status, system
 from postseal.device.network import connection
-from postseal.device.network.http import CLAIM_PATH, LARGE_BODY_BYTES, SMALL_REQUEST_BYTES, HttpClient
+from postseal.device.network.http import LARGE_BODY_BYTES, SMALL_REQUEST_BYTES, HttpClient
 from postseal.device.storage.conditions import Conditions
 from postseal.device.system import uptime_s
-from postseal.wire.envelope import BATCH_PATH
+from postseal.wire.envelope import BATCH_PATH, CLAIM_PATH
 
 SLOW = {"latency": "responses_slow"}
 DELAY_S = 3_000.0  # The fixture `long_timeouts` raises the threshold to 60 s.

@@ -17,6 +17,7 @@ import pytest
 from posting import DELIVERIES, JSON, Publisher, delivery, new_publisher, signing_site
 from raw_http import Answer, request
 from served import Site
+from structlog.testing import capture_logs
 from test_enrolments import base64url
 
 from fleet import Device, as_owner, enrol
@@ -245,6 +246,27 @@ def test_disconnected_device_claims_nothing(
         until(lambda: waiting.waiting.count == 0, within_s=25)  # The claim would end by itself after 30 s.
         puller.enqueue()
         assert [item["attempt"] for item in puller.claim()] == [1]
+
+
+def test_waiting_claims_make_room_for_other_requests_and_do_not_delay_a_stop(
+    access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No tenant exceeds its share of the connections, and none of them is idle."""
+    monkeypatch.setattr("postseal.http.server._max_connections", lambda _: 2)
+    monkeypatch.setattr("postseal.http.server.SHARES", 1)
+    monkeypatch.setattr(pull, "CACHE_TTL_S", 0.0)
+    lookups, find = list[PullQueue](), PullQueue.find_destinations
+    monkeypatch.setattr(PullQueue, "find_destinations", lambda self, who: lookups.append(self) or find(self, who))
+    with ExitStack() as clients:
+        with signing_site(access, folder) as site, capture_logs() as logged:
+            pullers = [new_puller(new_publisher(site, folder)) for _ in range(2)]
+            waiting = [clients.enter_context(site.client()) for _ in pullers]
+            for count, (puller, client) in enumerate(zip(pullers, waiting, strict=True), 1):
+                client.send(puller.request(CLAIM, {"wait": 30}))
+                until(lambda count=count: len(lookups) == 2 * count)
+            assert site.ask(request("GET", "/healthz")).status == 200
+        assert (waiting[1].answer().document["items"], len(lookups)) == ([], 4)
+    assert "connections_exhausted" in [line["event"] for line in logged]
 
 
 def test_a_waiting_claim_leases_nothing_after_a_newer_claim_in_any_process(puller: Puller) -> None:

@@ -302,15 +302,13 @@ class PullQueue:
         skip = set(skip)
         if wait_s <= 0:
             return await self._claim(caller, skip, deadline_s, lease)
-        with self.waiting.register(caller) as waiter:
-            waiter.projects = caller.projects.difference(skip)
-            leases = await self._claim(caller, skip, deadline_s, lease)
-            while not leases and waiter.may_wait and (remaining_s := deadline_s - self._clock()) > 0:
-                waiter.projects -= skip  # `_claim` adds the projects that the device has left.
-                async with self.waiting.wait(caller.tenant, waiter, remaining_s):
-                    if waiter.may_wait:  # A shutdown also wakes the claims, but thousands of queries would delay it.
-                        leases = await self._claim(caller, skip, deadline_s, lease)
-            return leases
+        with self.waiting.register(caller, caller.projects - skip) as waiting:
+            while True:
+                leases = await self._claim(caller, skip, deadline_s, lease)
+                waiting.projects -= skip  # `_claim` adds the projects that the device has left.
+                remaining_s = deadline_s - self._clock()
+                if leases or remaining_s <= 0 or not waiting.waiter.may_wait or not await waiting.wait(remaining_s):
+                    return leases
 
     async def settle(self, caller: Caller, items: Sequence[PullSettlement]) -> list[bool]:
         """Settle leases. Return for each item whether it took effect; the others are fenced.
@@ -387,7 +385,7 @@ class PullQueue:
             except _HasLeft as error:
                 if error.projects.issubset(skip):  # The cached stream ids are from before a restore.
                     return []
-                skip |= error.projects  # The later polls of this claim skip them too.
+                skip |= error.projects  # The later queries of this claim skip them too.
                 return await self._claim(caller, skip, deadline_s, lease)
             self._reports.add_ended(caller.tenant, claimed)
             if answered:  # A replaced or restored device would run these commands again.
@@ -427,7 +425,7 @@ class PullQueue:
                 used_bytes = sum(len(each.payload) for each in claimed.leases)
                 more = await claim(connection, tenant, limits, total=unused, used_bytes=used_bytes)
                 claimed = Claimed([*claimed.leases, *more.leases], claimed.ended + more.ended, claimed.dead + more.dead)
-            if claimed.leases:  # Checking first would add a statement and a write to every idle poll.
+            if claimed.leases:  # Checking first would add a statement and a write to every empty claim.
                 row = await (await connection.execute(LOCK_NUMBER, asdict(number))).fetchone()
                 if row and row[0] > number.number:
                     raise ClaimRepeated(row[0])

@@ -69,25 +69,10 @@ END"""
 """The worker that currently sends alone because the receiver limits its rate, or 0."""
 
 HEAD: LiteralString = """
-    SELECT q.sequence, q.stage, q.due_at FROM queue q
+    SELECT q.sequence, q.mode, q.stage, q.due_at, q.attempt, q.schedule_attempt FROM queue q
     WHERE NOT d.unordered AND q.tenant = d.tenant AND q.stream = d.stream ORDER BY q.sequence LIMIT 1
 """
 """The only delivery that an ordered destination `d` may send now. An unordered destination has no head."""
-
-_DUE: LiteralString = """
-    SELECT g.stage, q.due_at
-    FROM unnest(ARRAY['fresh', 'retry', 'leased']) AS g (stage)
-    CROSS JOIN LATERAL (
-        SELECT q.due_at FROM queue q
-        WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.mode = '{mode}' AND q.stage = g.stage
-          AND d.unordered AND d.disabled_at IS NULL AND q.due_at <= statement_timestamp()
-        ORDER BY q.due_at LIMIT 1
-    ) AS q
-    UNION ALL
-    SELECT stage, due_at FROM ({head}) AS head WHERE due_at <= statement_timestamp()
-""".replace("{head}", HEAD)
-DUE: dict[Mode, LiteralString] = {mode: _DUE.replace("{mode}", mode) for mode in ("push", "pull")}
-"""For each stage, the oldest delivery that is due at the destination `d`."""
 
 COUNT_SETTLED: LiteralString = """health AS MATERIALIZED (
     SELECT h.tenant, h.stream, e.number
@@ -298,6 +283,23 @@ CLAIM: dict[Mode, LiteralString] = {
     ).format(free="true" if mode == "push" else "false")
     for mode in ("push", "pull")
 }
+_DUE: LiteralString = """
+    SELECT g.stage, q.due_at
+    FROM unnest(ARRAY['fresh', 'retry', 'leased']) AS g (stage)
+    CROSS JOIN LATERAL (
+        SELECT q.due_at FROM queue q
+        WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.mode = '{mode}' AND q.stage = g.stage
+          AND d.unordered AND d.disabled_at IS NULL AND q.due_at <= statement_timestamp() AND {may_reclaim}
+        ORDER BY q.due_at LIMIT 1
+    ) AS q
+    UNION ALL
+    SELECT stage, due_at FROM ({head}) AS q WHERE due_at <= statement_timestamp() AND {may_reclaim}
+"""
+DUE: dict[Mode, LiteralString] = {
+    mode: _DUE.format(mode=mode, head=HEAD, may_reclaim=_MAY_RECLAIM).format(free="true" if mode == "push" else "false")
+    for mode in ("push", "pull")
+}
+"""For each stage, the oldest delivery that is due at the destination `d`."""
 
 
 async def claim(

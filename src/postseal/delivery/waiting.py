@@ -1,66 +1,86 @@
 """Claims that wait for a delivery.
 
-A waiting claim runs no query of its own. It is woken by an enqueue in this process, or by its tenant's poll. That poll
-covers all of the tenant's waiting devices at once. It finds retries, broadcasts and the enqueues of other processes.
+A claim queries the queue when it starts, when it is woken, and when its wait ends. An enqueue in this process wakes it
+at once. For retries, broadcasts and the enqueues of other processes, one poll covers all of a tenant's waiting claims.
 """
 
 import asyncio
 import random
 import sys
-from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from collections.abc import Collection, Generator, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import Context
+from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 from itertools import islice
 from typing import LiteralString
-from weakref import WeakValueDictionary
 
 from postseal.database import arrays
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import execute_indexed
 from postseal.delivery.queue import DUE
 from postseal.errors import Unavailable
+from postseal.limits import pause_if_busy
 from postseal.logs import log_error
 from postseal.registry.authentication import Caller
-from postseal.tasks import Waiter, Waiters
+from postseal.tasks import Waiter, Waiters, in_background
 
 POLL_INTERVAL_S = 1.0
 DESTINATIONS_PER_QUERY = 2_000
 MAX_WAITING_PER_DEVICE = 4
 MAX_WOKEN = 2
-"""How many woken claims for the same projects run at once. Otherwise a broadcast would flood the tenant's pool."""
+"""How many claims a poll lets query at once. Otherwise a broadcast would flood the tenant's share of the pool."""
 
 FIND_DUE: LiteralString = """
-SELECT d.project, d.destination
-FROM unnest(%(projects)s::text[], %(devices)s::text[]) AS w (project, device)
+SELECT w.number, q.due_at
+FROM unnest(%(projects)s::text[], %(devices)s::text[]) WITH ORDINALITY AS w (project, device, number)
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d
     WHERE d.tenant = %(tenant)s AND d.project = w.project AND d.destination BETWEEN w.device AND w.device
     ORDER BY d.destination LIMIT 1
 ) AS d
-CROSS JOIN LATERAL (SELECT FROM ({due}) AS due LIMIT 1) AS q
+CROSS JOIN LATERAL (SELECT due_at FROM ({due}) AS due LIMIT 1) AS q
 WHERE d.mode = 'pull' AND d.disabled_at IS NULL
 """.replace("{due}", DUE["pull"])
 
 
-async def find_due_devices(
-    connection: Connection, tenant: str, destinations: Sequence[tuple[str, str]]
-) -> list[tuple[str, str]]:
-    """Return the destinations, each a project and a device, that have a delivery due."""
-    projects, devices = (arrays.texts(column) for column in zip(*destinations, strict=True))
-    parameters = {"tenant": tenant, "projects": projects, "devices": devices}
-    return await (await execute_indexed(connection, FIND_DUE, parameters)).fetchall()
+@dataclass(eq=False, slots=True)
+class WaitingClaim:
+    """A device's claim for the deliveries of `projects`."""
+
+    device: str
+    projects: frozenset[str]
+    waiter: Waiter
+    idle: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set unless the claim is querying the queue."""
+
+    async def wait(self, timeout_s: float) -> bool:
+        """Wait until the claim is woken, or for `timeout_s`. Return False if the service is stopping."""
+        self.idle.set()
+        await self.waiter.wait(timeout_s)
+        self.idle.clear()
+        return self.waiter.may_wait
+
+
+async def find_due(
+    connection: Connection, tenant: str, wanted: Sequence[tuple[WaitingClaim, str]]
+) -> dict[WaitingClaim, datetime]:
+    """Check pairs of a claim and a project. Return the claims that have a delivery due, and since when."""
+    devices, projects = [claim.device for claim, _ in wanted], [project for _, project in wanted]
+    parameters = {"tenant": tenant, "devices": arrays.texts(devices), "projects": arrays.texts(projects)}
+    rows = await (await execute_indexed(connection, FIND_DUE, parameters)).fetchall()
+    return {wanted[number - 1][0]: due_at for number, due_at in rows}
 
 
 class WaitingClaims:
-    """The waiting claims of one process. Only its connections and MAX_WAITING_PER_DEVICE limit their number."""
+    """The waiting claims of one process. The HTTP server's connection limit bounds their number."""
 
     def __init__(self, database: Database) -> None:
         self.waiters = Waiters(sys.maxsize, per_topic=MAX_WAITING_PER_DEVICE)
         self._database = database
-        self._devices: dict[str, dict[Waiter, str]] = {}  # By tenant, while its poll runs.
+        self._claims: dict[str, dict[Waiter, WaitingClaim]] = {}  # Has the same tenants as `_polls`.
         self._polls: dict[str, asyncio.Task[None]] = {}
-        self._woken = WeakValueDictionary[tuple[str, frozenset[str]], asyncio.Semaphore]()
 
     @property
     def count(self) -> int:
@@ -68,38 +88,28 @@ class WaitingClaims:
         return self.waiters.by_tenant.total()
 
     @contextmanager
-    def register(self, caller: Caller) -> Generator[Waiter]:
-        """Include a claim in its tenant's poll until the block ends. The claim must set the waiter's `projects`."""
+    def register(self, caller: Caller, projects: frozenset[str]) -> Generator[WaitingClaim]:
+        """Include a claim in its tenant's poll until the block ends."""
         with self.waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}") as waiter:
+            claim = WaitingClaim(caller.device or "", projects, waiter)
             if not waiter.may_wait:
-                yield waiter
+                yield claim
                 return
-            devices = self._devices.setdefault(caller.tenant, {})
-            devices[waiter] = caller.device or ""
+            claims = self._claims.setdefault(caller.tenant, {})
+            claims[waiter] = claim
             if caller.tenant not in self._polls:  # The poll must not inherit this request's caller or trace.
-                poll = asyncio.create_task(self._poll_while_used(caller.tenant), context=Context())
-                self._polls[caller.tenant] = poll
+                self._polls[caller.tenant] = asyncio.create_task(self._poll(caller.tenant), context=Context())
             try:
-                yield waiter
+                yield claim
             finally:
-                del devices[waiter]
-
-    @asynccontextmanager
-    async def wait(self, tenant: str, waiter: Waiter, timeout_s: float) -> AsyncGenerator[None]:
-        """Run the block once the waiter is woken and MAX_WOKEN allows it, or else after `timeout_s`."""
-        async with AsyncExitStack() as held:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await waiter.woken.wait()
-                    semaphore = self._woken.setdefault((tenant, waiter.projects), asyncio.Semaphore(MAX_WOKEN))
-                    await held.enter_async_context(semaphore)
-            waiter.woken.clear()
-            yield
+                del claims[waiter]
+                claim.idle.set()
 
     def wake(self, tenant: str, project: str, device: str) -> None:
         """Wake the device's claims that wait for this project."""
+        claims = self._claims.get(tenant, {})
         for waiter in self.waiters.by_topic.get(f"{tenant}/{device}", ()):
-            if project in waiter.projects:
+            if waiter in claims and project in claims[waiter].projects:
                 waiter.woken.set()
 
     def end(self) -> None:
@@ -108,25 +118,40 @@ class WaitingClaims:
         for poll in self._polls.values():
             poll.cancel()
 
-    async def _poll_while_used(self, tenant: str) -> None:
+    async def _poll(self, tenant: str) -> None:
+        """Find and wake the tenant's due claims in rounds, until it has no waiting claim."""
+        claims, due = self._claims[tenant], iter(list[WaitingClaim]())
         try:
-            while devices := self._devices[tenant]:
-                await asyncio.sleep(POLL_INTERVAL_S * random.uniform(0.75, 1))  # noqa: S311 - jitter between tenants
-                try:
-                    await self._poll(tenant, devices.copy())
-                except Exception as error:  # noqa: BLE001 - the claims must still work, or report the fault
-                    if not isinstance(error, Unavailable):
-                        log_error("task_failed", error, task="poll for claims")
-                    if not (isinstance(error, Unavailable) and error.is_excess):
-                        for waiter in devices:
-                            waiter.woken.set()
+            while claims:
+                async with in_background(*(_wake_one_by_one(due, claims) for _ in range(MAX_WOKEN))):
+                    await asyncio.sleep(POLL_INTERVAL_S * random.uniform(0.75, 1))  # noqa: S311 - jitter
+                due = iter(await self._list_due(tenant, list(claims.values())))
         finally:
-            del self._polls[tenant], self._devices[tenant]
+            del self._polls[tenant], self._claims[tenant]
 
-    async def _poll(self, tenant: str, devices: Mapping[Waiter, str]) -> None:
-        """Wake the claims that have a delivery due. The queries are small, because a device can have 1,000 projects."""
-        destinations = ((project, device) for waiter, device in devices.items() for project in waiter.projects)
-        while some := list(islice(destinations, DESTINATIONS_PER_QUERY)):
-            find = partial(find_due_devices, tenant=tenant, destinations=some)
-            for project, device in await self._database.transact(find, tenant=tenant):
-                self.wake(tenant, project, device)
+    async def _list_due(self, tenant: str, claims: list[WaitingClaim]) -> list[WaitingClaim]:
+        """Return the claims with a delivery due. The latest come first, so a new command overtakes a broadcast.
+
+        After a failure, return all claims. Each then queries for itself, and reports a lasting fault to its device.
+        """
+        due: dict[WaitingClaim, datetime] = {}
+        wanted = ((claim, project) for claim in claims for project in claim.projects)
+        try:
+            while some := list(islice(wanted, DESTINATIONS_PER_QUERY)):
+                due |= await self._database.transact(partial(find_due, tenant=tenant, wanted=some), tenant=tenant)
+                await pause_if_busy(tenant)
+        except Unavailable:
+            return claims
+        except Exception as error:  # noqa: BLE001 - the claims do not depend on the poll
+            log_error("task_failed", error, task="poll for claims")
+            return claims
+        return sorted(due, key=due.__getitem__, reverse=True)
+
+
+async def _wake_one_by_one(due: Iterator[WaitingClaim], waiting: Collection[Waiter]) -> None:
+    """Wake each claim once the previous one has finished its query."""
+    for claim in due:
+        if claim.waiter in waiting and claim.idle.is_set():
+            claim.idle.clear()
+            claim.waiter.woken.set()
+            await claim.idle.wait()

@@ -56,6 +56,7 @@ from postseal.registry.operation import ROWS_PER_PERMIT
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
 from postseal.wire.envelope import (
+    CLAIM_PATH,
     ENVELOPE_MEDIA_TYPE,
     MAX_ENQUEUE_BYTES,
     MAX_ENVELOPE_BYTES,
@@ -562,7 +563,7 @@ class PullEndpoints:
         return [
             router.route(
                 "POST",
-                "/v1/deliveries/claim",
+                CLAIM_PATH,
                 self.claim,
                 (Role.DEVICE,),
                 {200: ClaimedDeliveries},
@@ -624,7 +625,9 @@ class PullEndpoints:
         leases = await self._queue.claim(
             caller, number, limit=claim.limit, max_bytes=claim.max_bytes, wait_s=claim.wait, skip=skip, token=token
         )
-        if claim.wait:  # The destinations, the credential and the key may have changed during the wait.
+        # The destinations, the credential and the key may have changed during the wait. A shutdown ends thousands of
+        # empty claims at once, and must not wait for a query by each.
+        if claim.wait and (leases or claim.only == () or not self._queue.waiting.waiters.has_ended):
             try:
                 destinations = await self._queue.find_destinations(caller)
                 if leases or claim.only == ():

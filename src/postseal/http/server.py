@@ -37,12 +37,14 @@ from postseal.http.nats import NatsConsumer
 from postseal.http.request import UNKNOWN_PEER, InvalidRequest, Request
 from postseal.http.routing import Route
 from postseal.limits import peer_key, wait_in_line
+from postseal.logs import Throttle
 from postseal.process import SPARE_DESCRIPTORS, file_share
 from postseal.registry.authentication import caller_key
 from postseal.service.compose import Service
 from postseal.service.worker import worker_files
 from postseal.settings import Settings
 from postseal.tasks import watching
+from postseal.wire.envelope import CLAIM_PATH
 
 BACKLOG = 100  # With a long backlog, a new client waits seconds behind a flood of connections.
 MAX_CONNECTIONS = 4000
@@ -276,7 +278,9 @@ class Guard:
         self.connections: set[Connection] = set()
         self.read_buffer = memoryview(bytearray(READ_BYTES))  # Shared, because each read is copied immediately.
         self.by_peer, self.by_tenant, self.anonymous = (_Owners(max_connections) for _ in range(3))
-        # Both are ordered oldest first.
+        self._log_throttle = Throttle()
+        # These are ordered oldest first.
+        self.claiming: dict[Connection, None] = {}
         self.idle_since: OrderedDict[Connection, float] = OrderedDict()
         self.unread: dict[Connection, asyncio.TimerHandle] = {}
 
@@ -286,12 +290,16 @@ class Guard:
 
     def make_room(self, network: str) -> bool:
         """Close a connection for a new one from `network`. Return whether one could be closed."""
+        if self._log_throttle.admit():
+            advice = "Unless this is a flood, add processes with --processes, or add servers."
+            _log.warning("connections_exhausted", limit=self.max_connections, advice=advice)
         victim = (
             self.anonymous.find_oldest()
             or self._find_idle(spares_uploads=True)
             or self.by_peer.find_over_share(network)
             or self.by_tenant.find_over_share(UNKNOWN_TENANT)
             or self._find_idle(spares_uploads=False)
+            or next(iter(self.claiming), None)  # Long polls could fill the process, and a device repeats its claim.
         )
         if victim:
             self.discard(victim)
@@ -310,6 +318,7 @@ class Guard:
         for group in (self.connections, self.by_peer, self.by_tenant, self.anonymous):
             group.discard(connection)
         self.idle_since.pop(connection, None)
+        self.claiming.pop(connection, None)
 
     def add_unread(self, connection: "Connection") -> None:
         """Start the write timeout."""
@@ -592,6 +601,7 @@ class Connection(asyncio.BufferedProtocol):
             app.on_disconnect(request)
         finally:
             self._flush()
+            self._guard.claiming.pop(self, None)
             self._handler = self._output = None
             self.response_bytes, self._has_body_reader = 0, False
         if self._is_discarding:
@@ -615,6 +625,8 @@ class Connection(asyncio.BufferedProtocol):
         key = caller_key(caller) if caller else None
         self.groups = (tenant,), (tenant, key), (tenant, key, self.network)
         self._guard.by_tenant.assign(self, tenant or UNKNOWN_TENANT)
+        if caller and self._handler and self._handler[1].scope["path"] == CLAIM_PATH:
+            self._guard.claiming[self] = None
         if tenant is None:
             self._guard.anonymous.assign(self, self.network)
         else:

@@ -24,6 +24,7 @@ import msgspec
 from postseal.errors import Reason, Refused
 from postseal.wire import ed25519
 
+CLAIM_PATH = "/v1/deliveries/claim"
 BATCH_PATH = "/v1/envelopes/batch"
 ENVELOPE_MEDIA_TYPE = "application/vnd.controlplane.envelope.v1+json"
 PAYLOAD_TYPE = "application/vnd.controlplane.event.v1+json"

@@ -17,10 +17,11 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery.pull import ClaimNumber, PullQueue, PullSettlement, PullVerdict
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
-from postseal.delivery.waiting import MAX_WOKEN, find_due_devices
+from postseal.delivery.waiting import MAX_WOKEN, find_due
 from postseal.errors import Reason, Unavailable
 from postseal.limits import Rate
 from postseal.registry.authentication import Caller, RateLimited, Role
+from postseal.rules.delivery import DELAYED_FROM
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
@@ -54,8 +55,8 @@ def settlement(
 def spy_on_polls(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     """Make the polls for waiting claims frequent, and record their queries."""
     monkeypatch.setattr("postseal.delivery.waiting.POLL_INTERVAL_S", 0.001)
-    monkeypatch.setattr("postseal.delivery.waiting.find_due_devices", polls := AsyncMock(wraps=find_due_devices))
-    polls.__name__ = "find_due_devices"
+    monkeypatch.setattr("postseal.delivery.waiting.find_due", polls := AsyncMock(wraps=find_due))
+    polls.__name__ = "find_due"
     return polls
 
 
@@ -248,7 +249,7 @@ async def test_a_long_poll_tries_a_project_that_the_device_has_left_only_once(
     await until_async(lambda: polls.call_count > 30 and claims.call_count > 1)
     polls.reset_mock()
     await until_async(lambda: polls.call_count > 30)
-    assert claims.call_count <= 4  # Polls can wake the claim until it has learnt that the device has left.
+    assert claims.call_count <= 3  # The first query is repeated, and one poll may have been outdated.
     fill(access, current, 1)
     assert [lease.project for lease in await waiting] == ["apollo"]
     assert sum(left.stream in each.args[1] for each in claims.call_args_list) == 1
@@ -331,29 +332,47 @@ async def test_claims_query_for_themselves_while_their_poll_fails(
     assert len(await asyncio.wait_for(waiting, 40)) == 1
 
 
-async def test_a_broadcast_wakes_few_claims_at_once_and_delays_no_other_project(
+async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """Regression: thousands of claims waited for the tenant's connections, and most of them were refused."""
+    """Regression: after a broadcast, thousands of claims waited for the tenant's connections, and most were refused."""
     fleet = [pull_destination(access, f"device-{number}") for number in range(3 * MAX_WOKEN)]
-    other, pulling = pull_destination(access, "other", project="gemini"), pulling_on(database)
-    running, may_end = Counter[str | None](), asyncio.Event()
+    pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
+    started, may_end = list[tuple[int, str | None]](), asyncio.Event()
 
     async def claim_slowly(device: Caller, *_: object) -> list[str]:
-        running[device.device] += 1
-        if running[device.device] > 1 and device.device != other.name:
-            await may_end.wait()
-        return ["lease"] * (running[device.device] - 1)
+        started.append((polls.call_count, device.device))
+        await may_end.wait()
+        return ["lease"]
 
+    waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in fleet]
+    await until_async(lambda: pulling.waiting.count == len(fleet))
+    await until_async(lambda: all(each.idle.is_set() for each in pulling.waiting._claims["acme"].values()))
     monkeypatch.setattr(pulling, "_claim", claim_slowly)
-    waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in (*fleet, other)]
-    await until_async(lambda: running.total() == len(waiting))
-    for each in (*fleet, other):
-        pulling.waiting.wake("acme", each.project, each.name)
-    assert await asyncio.wait_for(waiting[-1], 40)
-    assert running.total() == len(waiting) + MAX_WOKEN + 1
+    for each in fleet:  # These calls block the event loop, so the next poll finds all commands.
+        fill(access, each, 1)
+    await until_async(lambda: len(started) == len(fleet))  # Slow claims do not hold up the later rounds.
+    assert [device for _, device in started] == [each.name for each in reversed(fleet)]
+    assert max(Counter(poll for poll, _ in started).values()) <= MAX_WOKEN
     may_end.set()
     assert all(await asyncio.wait_for(asyncio.gather(*waiting), 40))
+
+
+@pytest.mark.parametrize("is_ordered", [False, True])
+async def test_a_lease_that_waits_for_an_hour_wakes_no_claim(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, is_ordered: bool
+):
+    device = caller(pull_destination(access, queued=1, limit=100))
+    sql(access, "UPDATE destinations SET unordered = %s", [not is_ordered])
+    pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
+    assert await pulling.claim(device, NUMBER)
+    sql(access, "UPDATE queue SET attempt = %s, due_at = now() - interval '1 minute'", [DELAYED_FROM])
+    monkeypatch.setattr(pulling, "_claim_once", claims := AsyncMock(wraps=pulling._claim_once))
+    waiting = asyncio.create_task(pulling.claim(device, NUMBER, wait_s=60))
+    await until_async(lambda: polls.call_count > 30 and claims.called)
+    assert claims.call_count == 1
+    sql(access, "UPDATE queue SET due_at = now() - interval '61 minutes'")
+    assert len(await asyncio.wait_for(waiting, 40)) == 1
 
 
 async def test_long_polls_are_limited_per_device_and_end_on_shutdown(access: Access, database: Database):

@@ -36,7 +36,7 @@ from postseal.device.network.responses import (
 )
 from postseal.errors import RETRIES, NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire import proofs
-from postseal.wire.envelope import BATCH_PATH
+from postseal.wire.envelope import BATCH_PATH, CLAIM_PATH
 
 RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 # A gateway may queue requests, so each timeout in a row selects the next extension. The first three requests get none,
@@ -45,8 +45,7 @@ EXTRA_TIMEOUTS_S: Final = (0.0, 0.0, 0.0, 30.0, 90.0, 210.0)
 FIRST_EXTENDED_STEP: Final = 3
 ALL_KINDS: Final = ""  # The key of the step that all requests share.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
-CLAIM_PATH: Final = "/v1/deliveries/claim"  # Only its response can be much longer than the request.
-SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any other response normally is.
+SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request a response normally is, except for claims.
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.

@@ -39,7 +39,7 @@ import msgspec
 from postseal.device.identity import Renewer
 from postseal.device.network.connection import TunnelUnavailable
 from postseal.device.network.failover import MAX_ADDRESSES
-from postseal.device.network.http import CLAIM_PATH, EXTRA_TIMEOUTS_S, FIRST_EXTENDED_STEP, Backoff, HttpClient
+from postseal.device.network.http import EXTRA_TIMEOUTS_S, FIRST_EXTENDED_STEP, Backoff, HttpClient
 from postseal.device.network.responses import (
     ForeignResponse,
     HiddenConflict,
@@ -53,7 +53,7 @@ from postseal.device.storage.conditions import Conditions
 from postseal.device.storage.locks import IdentityChanged
 from postseal.device.system import call_within, uptime_s
 from postseal.errors import DeviceError, NotEnrolled, Reason, RequestLost, Unreachable
-from postseal.wire.envelope import MAX_INTEGER
+from postseal.wire.envelope import CLAIM_PATH, MAX_INTEGER
 
 FIRST_CLAIM_SIZE: Final = 1  # On a slow link, a time limit could end every run before a larger response arrives.
 MIN_CLAIM_BYTES: Final = 16_384
