@@ -21,16 +21,18 @@ from postseal.database.pool import Connection, Database
 from postseal.database.transaction import execute_indexed
 from postseal.delivery.queue import DUE
 from postseal.errors import Unavailable
-from postseal.limits import pause_if_busy
 from postseal.logs import log_error
 from postseal.registry.authentication import Caller
-from postseal.tasks import Waiter, Waiters, in_background
+from postseal.tasks import Waiter, Waiters, in_background, wait_until_set
 
 POLL_INTERVAL_S = 1.0
-DESTINATIONS_PER_QUERY = 2_000
+MAX_POLLED = 10_000
+"""The destinations per poll. A poll omits the claims with the most projects, so that they delay no others."""
 MAX_WAITING_PER_DEVICE = 4
 MAX_WOKEN = 2
 """How many claims a poll lets query at once. Otherwise a broadcast would flood the tenant's share of the pool."""
+SLOW_CLAIM_S = 0.1
+"""A slower claim no longer counts towards MAX_WOKEN. It may be queued behind its own device's requests."""
 
 FIND_DUE: LiteralString = """
 SELECT w.number, q.due_at
@@ -134,12 +136,11 @@ class WaitingClaims:
 
         After a failure, return all claims. Each then queries for itself, and reports a lasting fault to its device.
         """
-        due: dict[WaitingClaim, datetime] = {}
-        wanted = ((claim, project) for claim in claims for project in claim.projects)
+        claims.sort(key=lambda claim: len(claim.projects))
+        if not (wanted := list(islice(((each, project) for each in claims for project in each.projects), MAX_POLLED))):
+            return []
         try:
-            while some := list(islice(wanted, DESTINATIONS_PER_QUERY)):
-                due |= await self._database.transact(partial(find_due, tenant=tenant, wanted=some), tenant=tenant)
-                await pause_if_busy(tenant)
+            due = await self._database.transact(partial(find_due, tenant=tenant, wanted=wanted), tenant=tenant)
         except Unavailable:
             return claims
         except Exception as error:  # noqa: BLE001 - the claims do not depend on the poll
@@ -154,4 +155,4 @@ async def _wake_one_by_one(due: Iterator[WaitingClaim], waiting: Collection[Wait
         if claim.waiter in waiting and claim.idle.is_set():
             claim.idle.clear()
             claim.waiter.woken.set()
-            await claim.idle.wait()
+            await wait_until_set(claim.idle, SLOW_CLAIM_S)

@@ -17,11 +17,12 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery.pull import ClaimNumber, PullQueue, PullSettlement, PullVerdict
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
-from postseal.delivery.waiting import MAX_WOKEN, find_due
+from postseal.delivery.waiting import MAX_WOKEN, WaitingClaim, _wake_one_by_one, find_due
 from postseal.errors import Reason, Unavailable
 from postseal.limits import Rate
 from postseal.registry.authentication import Caller, RateLimited, Role
 from postseal.rules.delivery import DELAYED_FROM
+from postseal.tasks import Waiter
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
@@ -280,7 +281,6 @@ async def test_a_long_poll_returns_when_a_delivery_arrives(
 
 async def test_waiting_claims_share_their_queries(access: Access, database: Database, monkeypatch: pytest.MonkeyPatch):
     """Regression: each waiting claim ran a transaction per second, so 1,000 idle devices saturated a process."""
-    monkeypatch.setattr("postseal.delivery.waiting.DESTINATIONS_PER_QUERY", 2)
     destinations = [pull_destination(access, f"device-{number}") for number in range(5)]
     pull_destination(access, "device-0", tenant="globex", queued=1)
     pull_destination(access, "device-0", project="gemini", queued=1)
@@ -336,6 +336,7 @@ async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: after a broadcast, thousands of claims waited for the tenant's connections, and most were refused."""
+    monkeypatch.setattr("postseal.delivery.waiting.SLOW_CLAIM_S", LONG_S)
     fleet = [pull_destination(access, f"device-{number}") for number in range(3 * MAX_WOKEN)]
     pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
     started, may_end = list[tuple[int, str | None]](), asyncio.Event()
@@ -356,6 +357,30 @@ async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
     assert max(Counter(poll for poll, _ in started).values()) <= MAX_WOKEN
     may_end.set()
     assert all(await asyncio.wait_for(asyncio.gather(*waiting), 40))
+
+
+async def test_slow_claims_do_not_hold_up_the_other_claims_of_a_poll():
+    """Regression: a few devices that flooded the service delayed their neighbours' commands until the flood ended."""
+    claims = [WaitingClaim(f"device-{number}", frozenset(), Waiter(0, may_wait=True)) for number in range(3)]
+    for each in claims:
+        each.idle.set()
+    await asyncio.wait_for(_wake_one_by_one(iter(claims), [each.waiter for each in claims]), 40)
+    assert all(each.waiter.woken.is_set() for each in claims)
+
+
+async def test_a_device_with_many_projects_does_not_enlarge_the_poll(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.waiting.MAX_POLLED", 3)
+    large, small = caller(pull_destination(access, "large"), *"abcde"), pull_destination(access)
+    pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
+    waiting = [asyncio.create_task(pulling.claim(each, NUMBER, wait_s=60)) for each in (large, caller(small))]
+    await until_async(lambda: polls.call_count > 30)
+    fill(access, small, 1)
+    assert len(await asyncio.wait_for(waiting[1], 40)) == 1
+    assert max(len(each.kwargs["wanted"]) for each in polls.call_args_list) == 3
+    pulling.end()
+    assert not await waiting[0]
 
 
 @pytest.mark.parametrize("is_ordered", [False, True])
