@@ -74,7 +74,7 @@ def payload(raw: bytes) -> None:
         return
     claims = attempt(lambda: parse_payload(raw), Reason.ENVELOPE_MALFORMED)
     route = claims and attempt(claims.route, Reason.IDENTITY_OUT_OF_BOUNDS)
-    identities = claims and attempt(claims.identities, Reason.IDENTITY_OUT_OF_BOUNDS)
+    identifiers = claims and attempt(claims.identifiers, Reason.IDENTITY_OUT_OF_BOUNDS)
     if claims is None:
         step_4 = Reason.ENVELOPE_MALFORMED
     else:
@@ -94,7 +94,7 @@ def payload(raw: bytes) -> None:
         opened.route.project,
         opened.route.producer,
     )
-    assert identities == Identifiers(
+    assert identifiers == Identifiers(
         event_id=opened.event_id, idempotency_key=opened.idempotency_key, sequence=opened.sequence
     )
 

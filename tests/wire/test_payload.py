@@ -100,10 +100,10 @@ def test_2b_any_strings_are_a_route():
 
 
 def test_2d_identities_are_parsed_into_types():
-    identities = parse_payload(canonical(sample())).identifiers()
-    assert identities.event_id == UUID(UUID_TEXT)
-    assert identities.idempotency_key == "heartbeat:1"
-    assert identities.sequence == 1
+    identifiers = parse_payload(canonical(sample())).identifiers()
+    assert identifiers.event_id == UUID(UUID_TEXT)
+    assert identifiers.idempotency_key == "heartbeat:1"
+    assert identifiers.sequence == 1
 
 
 BAD_IDENTITIES: list[tuple[str, object]] = [
@@ -128,11 +128,11 @@ BAD_IDENTITIES: list[tuple[str, object]] = [
 
 
 @pytest.mark.parametrize(("name", "value"), BAD_IDENTITIES)
-def test_2d_invalid_identities_are_out_of_bounds(name: str, value: object):
+def test_2d_invalid_identifiers_are_out_of_bounds(name: str, value: object):
     raw = json.dumps(changed(name, value), sort_keys=True, separators=(",", ":")).encode()
     claims = parse_payload(raw)
     assert reason_of(claims.route) is None
-    assert reason_of(claims.identities) is Reason.IDENTITY_OUT_OF_BOUNDS
+    assert reason_of(claims.identifiers) is Reason.IDENTITY_OUT_OF_BOUNDS
     assert reason_of(lambda: open_payload(raw)) is Reason.PAYLOAD_INVALID
 
 
@@ -140,10 +140,10 @@ def test_large_payload_is_refused_at_the_same_steps():
     """Its canonical form is checked late, and a decoder accepts other spellings of a UUID."""
     payload = sample() | {"data": {"kind": "acme.note", "text": "x" * SMALL_PAYLOAD_BYTES}}
     misspelled = canonical(payload | {"eventId": payload["eventId"].replace("-", "")})
-    assert reason_of(parse_payload(misspelled).identities) is Reason.IDENTITY_OUT_OF_BOUNDS
+    assert reason_of(parse_payload(misspelled).identifiers) is Reason.IDENTITY_OUT_OF_BOUNDS
     assert reason_of(lambda: open_payload(canonical(payload))) is Reason.KIND_UNKNOWN
     spaced = b" " + canonical(payload)
-    assert reason_of(parse_payload(spaced).identities) is None
+    assert reason_of(parse_payload(spaced).identifiers) is None
     assert reason_of(lambda: open_payload(spaced)) is Reason.PAYLOAD_INVALID
 
 
@@ -152,7 +152,7 @@ def test_claims_ignore_everything_else():
     payload = {**sample(), "protocol": "other", "schemaVersion": 2, "data": 1.5, "extra": None, "issuedAtMs": -1}
     claims = parse_payload(b" " + json.dumps(payload).encode())
     assert reason_of(claims.route) is None
-    assert reason_of(claims.identities) is None
+    assert reason_of(claims.identifiers) is None
 
 
 # -- step 4
