@@ -75,7 +75,7 @@ def connected(found: Results) -> str:
     cores = found["idle_cores"]
     return (
         f"{found['devices']:,} idle devices use {cores['server']} cores in the service and {cores['postgres']} in "
-        f"PostgreSQL.\nThey have all claimed a broadcast's command after {found['broadcast_claimed_s']} s.\n"
+        f"PostgreSQL.\nThey all claim a broadcast within {found['broadcast_claimed_s']} s.\n"
     )
 
 

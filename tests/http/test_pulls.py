@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 from uuid import UUID, uuid4
 
 import pytest
@@ -27,6 +27,7 @@ from postseal.delivery import pull
 from postseal.delivery.pull import PullQueue
 from postseal.delivery.queue import Lease
 from postseal.delivery.waiting import MAX_WAITING_PER_DEVICE
+from postseal.http.server import _find_in_largest_group
 from postseal.registry import authentication
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
@@ -267,6 +268,14 @@ def test_waiting_claims_make_room_for_other_requests_and_do_not_delay_a_stop(
             assert site.ask(request("GET", "/healthz")).status == 200
         assert (waiting[1].answer().document["items"], len(lookups)) == ([], 4)
     assert "connections_exhausted" in [line["event"] for line in logged]
+
+
+def test_a_full_process_closes_a_claim_rather_than_another_request_of_the_tenant() -> None:
+    """Regression: the newest connection was closed, which was usually a sender's."""
+    claim, send = (
+        Mock(groups=[("acme",), ("acme", name)], is_claiming=name == "device") for name in ("device", "sender")
+    )
+    assert _find_in_largest_group({send: 1, claim: 1}) is claim
 
 
 def test_a_waiting_claim_leases_nothing_after_a_newer_claim_in_any_process(puller: Puller) -> None:

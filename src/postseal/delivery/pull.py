@@ -307,8 +307,11 @@ class PullQueue:
                 leases = await self._claim(caller, skip, deadline_s, lease)
                 waiting.projects -= skip  # `_claim` adds the projects that the device has left.
                 remaining_s = deadline_s - self._clock()
-                if leases or remaining_s <= 0 or not waiting.waiter.may_wait or not await waiting.wait(remaining_s):
+                if leases or remaining_s <= 0 or not waiting.waiter.may_wait:
                     return leases
+                await waiting.wait(remaining_s)
+                if not waiting.waiter.may_wait:  # The service is stopping.
+                    return []
 
     async def settle(self, caller: Caller, items: Sequence[PullSettlement]) -> list[bool]:
         """Settle leases. Return for each item whether it took effect; the others are fenced.

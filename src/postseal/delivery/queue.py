@@ -299,7 +299,10 @@ DUE: dict[Mode, LiteralString] = {
     mode: _DUE.format(mode=mode, head=HEAD, may_reclaim=_MAY_RECLAIM).format(free="true" if mode == "push" else "false")
     for mode in ("push", "pull")
 }
-"""For each stage, the oldest delivery that is due at the destination `d`."""
+"""The due head of an ordered destination `d`, or else its oldest due delivery of each stage.
+
+The enclosing query must check that the destination has this mode, and is neither disabled nor paused.
+"""
 
 
 async def claim(

@@ -27,12 +27,12 @@ from postseal.tasks import Waiter, Waiters, in_background, wait_until_set
 
 POLL_INTERVAL_S = 1.0
 MAX_POLLED = 10_000
-"""The destinations per poll. A poll omits the claims with the most projects, so that they delay no others."""
+"""The most pairs of a claim and a project in one poll. Beyond that, it omits the claims with the most projects."""
 MAX_WAITING_PER_DEVICE = 4
 MAX_WOKEN = 2
 """How many claims a poll lets query at once. Otherwise a broadcast would flood the tenant's share of the pool."""
 SLOW_CLAIM_S = 0.1
-"""A slower claim no longer counts towards MAX_WOKEN. It may be queued behind its own device's requests."""
+"""After this time, a claim no longer counts towards MAX_WOKEN. It may be queued behind its device's other requests."""
 
 FIND_DUE: LiteralString = """
 SELECT w.number, q.due_at
@@ -55,14 +55,13 @@ class WaitingClaim:
     projects: frozenset[str]
     waiter: Waiter
     idle: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set unless the claim is querying the queue."""
+    """Clear from the claim's start or wake-up until its query has finished."""
 
-    async def wait(self, timeout_s: float) -> bool:
-        """Wait until the claim is woken, or for `timeout_s`. Return False if the service is stopping."""
+    async def wait(self, timeout_s: float) -> None:
+        """Wait until the claim is woken, or for `timeout_s`."""
         self.idle.set()
         await self.waiter.wait(timeout_s)
         self.idle.clear()
-        return self.waiter.may_wait
 
 
 async def find_due(
@@ -86,7 +85,7 @@ class WaitingClaims:
 
     @property
     def count(self) -> int:
-        """The number of waiting claims."""
+        """The number of waiting claims, including delayed repeats."""
         return self.waiters.by_tenant.total()
 
     @contextmanager
@@ -132,25 +131,25 @@ class WaitingClaims:
             del self._polls[tenant], self._claims[tenant]
 
     async def _list_due(self, tenant: str, claims: list[WaitingClaim]) -> list[WaitingClaim]:
-        """Return the claims with a delivery due. The latest come first, so a new command overtakes a broadcast.
+        """Return the claims with a delivery due, newest delivery first. A broadcast thus delays no other device.
 
-        After a failure, return all claims. Each then queries for itself, and reports a lasting fault to its device.
+        After a fault, return all claims in random order. Their own queries then succeed, or report the fault.
         """
         claims.sort(key=lambda claim: len(claim.projects))
         if not (wanted := list(islice(((each, project) for each in claims for project in each.projects), MAX_POLLED))):
             return []
         try:
             due = await self._database.transact(partial(find_due, tenant=tenant, wanted=wanted), tenant=tenant)
-        except Unavailable:
-            return claims
+        except Unavailable as error:
+            return [] if error.is_excess else random.sample(claims, len(claims))
         except Exception as error:  # noqa: BLE001 - the claims do not depend on the poll
             log_error("task_failed", error, task="poll for claims")
-            return claims
+            return random.sample(claims, len(claims))
         return sorted(due, key=due.__getitem__, reverse=True)
 
 
 async def _wake_one_by_one(due: Iterator[WaitingClaim], waiting: Collection[Waiter]) -> None:
-    """Wake each claim once the previous one has finished its query."""
+    """Wake each claim once the previous one has finished its query, or after SLOW_CLAIM_S."""
     for claim in due:
         if claim.waiter in waiting and claim.idle.is_set():
             claim.idle.clear()

@@ -625,12 +625,13 @@ class PullEndpoints:
         leases = await self._queue.claim(
             caller, number, limit=claim.limit, max_bytes=claim.max_bytes, wait_s=claim.wait, skip=skip, token=token
         )
+        may_return_leases = bool(leases) or claim.only == ()
         # The destinations, the credential and the key may have changed during the wait. A shutdown ends thousands of
-        # empty claims at once, and must not wait for a query by each.
-        if claim.wait and (leases or claim.only == () or not self._queue.waiting.waiters.has_ended):
+        # empty claims at once, so these skip the check.
+        if claim.wait and (may_return_leases or not self._queue.waiting.waiters.has_ended):
             try:
                 destinations = await self._queue.find_destinations(caller)
-                if leases or claim.only == ():
+                if may_return_leases:
                     await request.authenticate()
             except (Refused, Unavailable):
                 await self._queue.release(caller.tenant, leases)

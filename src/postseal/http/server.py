@@ -257,12 +257,15 @@ class _Owners:
 
 
 def _find_in_largest_group(amounts: Mapping["Connection", int]) -> "Connection":
-    """Find the tenant with the largest total, then its largest caller and peer. Return their first connection."""
+    """Find the tenant with the largest total, then its largest caller and peer. Return their first connection.
+
+    Among equals, prefer a claim. Its device loses nothing, and claims again.
+    """
     used = Counter[tuple[str | None, ...]]()
     for connection, amount in amounts.items():
         for name in connection.groups:
             used[name] += amount
-    return max(amounts, key=lambda each: [used[name] for name in each.groups])
+    return max(amounts, key=lambda each: ([used[name] for name in each.groups], each.is_claiming))
 
 
 class Guard:
@@ -298,8 +301,8 @@ class Guard:
             or self._find_idle(spares_uploads=True)
             or self.by_peer.find_over_share(network)
             or self.by_tenant.find_over_share(UNKNOWN_TENANT)
+            or next(iter(self.claiming), None)  # Many small tenants can fill the process with long polls.
             or self._find_idle(spares_uploads=False)
-            or next(iter(self.claiming), None)  # Long polls could fill the process, and a device repeats its claim.
         )
         if victim:
             self.discard(victim)
@@ -594,6 +597,7 @@ class Connection(asyncio.BufferedProtocol):
             response = await (app.respond_invalid(request, error) if error else app.respond(request))
             if request.tenant is None:  # The previous tenant no longer applies: a proxy shares connections.
                 self._set_tenant(None)
+            self._guard.claiming.pop(self, None)
             await self._send(send, response)
         except asyncio.CancelledError:
             if not self._is_closed:
@@ -601,7 +605,6 @@ class Connection(asyncio.BufferedProtocol):
             app.on_disconnect(request)
         finally:
             self._flush()
-            self._guard.claiming.pop(self, None)
             self._handler = self._output = None
             self.response_bytes, self._has_body_reader = 0, False
         if self._is_discarding:
@@ -616,6 +619,11 @@ class Connection(asyncio.BufferedProtocol):
     def is_serving_tenant(self) -> bool:
         """Whether an authenticated request is in progress."""
         return self._handler is not None and self._handler[1].tenant is not None
+
+    @property
+    def is_claiming(self) -> bool:
+        """Whether a device's claim is in progress and has no response yet."""
+        return self in self._guard.claiming
 
     def _set_tenant(self, tenant: str | None) -> None:
         if self._is_closed:

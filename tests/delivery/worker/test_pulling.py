@@ -261,9 +261,9 @@ async def test_a_long_poll_returns_when_a_delivery_arrives(
 ):
     """Polling finds it after a short delay, and a wake-up for its project finds it immediately."""
     destination = pull_destination(access)
-    pulling = pulling_on(database)
 
     async def comes(*, woken: bool) -> None:
+        pulling = pulling_on(database)
         waiting = asyncio.create_task(pulling.claim(caller(destination), NUMBER, wait_s=LONG_S))
         await until_async(lambda: pulling.waiting.count == 1)
         fill(access, destination, 1)
@@ -337,7 +337,8 @@ async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
 ):
     """Regression: after a broadcast, thousands of claims waited for the tenant's connections, and most were refused."""
     monkeypatch.setattr("postseal.delivery.waiting.SLOW_CLAIM_S", LONG_S)
-    fleet = [pull_destination(access, f"device-{number}") for number in range(3 * MAX_WOKEN)]
+    fleet = [pull_destination(access, f"device-{number}", queued=1) for number in range(3 * MAX_WOKEN)]
+    sql(access, "UPDATE queue SET due_at = due_at + interval '1 hour'")
     pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
     started, may_end = list[tuple[int, str | None]](), asyncio.Event()
 
@@ -350,8 +351,7 @@ async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
     await until_async(lambda: pulling.waiting.count == len(fleet))
     await until_async(lambda: all(each.idle.is_set() for each in pulling.waiting._claims["acme"].values()))
     monkeypatch.setattr(pulling, "_claim", claim_slowly)
-    for each in fleet:  # These calls block the event loop, so the next poll finds all commands.
-        fill(access, each, 1)
+    sql(access, "UPDATE queue SET due_at = due_at - interval '2 hours'")
     await until_async(lambda: len(started) == len(fleet))  # Slow claims do not hold up the later rounds.
     assert [device for _, device in started] == [each.name for each in reversed(fleet)]
     assert max(Counter(poll for poll, _ in started).values()) <= MAX_WOKEN
