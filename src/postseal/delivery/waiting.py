@@ -131,7 +131,7 @@ class WaitingClaims:
             del self._polls[tenant], self._claims[tenant]
 
     async def _list_due(self, tenant: str, claims: list[WaitingClaim]) -> list[WaitingClaim]:
-        """Return the claims with a delivery due, newest delivery first. A broadcast thus delays no other device.
+        """Return the claims with a delivery due, newest delivery first. Other devices thus overtake a broadcast.
 
         After a fault, return all claims in random order. Their own queries then succeed, or report the fault.
         """
