@@ -178,6 +178,8 @@ class Metrics:
         self.pool_idle = {pool: connections.labels(pool, "idle") for pool in Pool}
         self.pool_waiting = _series(gauge("pool_waiting", "Requests waiting for a connection", "pool"), Pool)
         self.pool_timeouts = _series(counter("pool_timeouts_total", "Timeouts waiting for a connection", "pool"), Pool)
+        self.waiting_claims = gauge("waiting_claims", "Long polls of connected devices")
+        self.waiting_reads = gauge("waiting_reads", "Long polls for events or command results; see max_waiting_reads")
         self.accepting = gauge("accepting", "0 if low disk space or a durability problem stops ingest", mode="livemin")
         self.failover_unsafe = gauge("failover_unsafe", "1 if commits wait for none of the standbys", mode="livemax")
         self.disk_free = gauge("disk_free_bytes", "Free database disk space; NaN if external", mode="livemostrecent")

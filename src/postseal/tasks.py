@@ -203,14 +203,19 @@ class Waiters:
         self._limit = limit
         self._per_topic = per_topic
 
+    @property
+    def count(self) -> int:
+        """The number of waiters."""
+        return self.by_tenant.total()
+
     @contextmanager
     def register(self, tenant: str, topic: str, after: int = 0, *, caller: str = "") -> Generator[Waiter]:
         """Count a waiter until the block ends. Topics and callers must be unique across tenants."""
-        share = max(1, (self._limit - self.by_tenant.total() + self.by_tenant[tenant]) // 2)
+        share = max(1, (self._limit - self.count + self.by_tenant[tenant]) // 2)
         left_to_caller = share - self.by_tenant[tenant] + self._by_caller[caller]
         if (
             self.has_ended
-            or self.by_tenant.total() >= self._limit
+            or self.count >= self._limit
             or self.by_tenant[tenant] >= share
             or (caller and self._by_caller[caller] >= max(1, left_to_caller * 4 // 5))
             or len(self.by_topic.get(topic, ())) >= self._per_topic

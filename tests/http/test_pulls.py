@@ -19,6 +19,7 @@ from raw_http import Answer, request
 from served import Site
 from structlog.testing import capture_logs
 from test_enrolments import base64url
+from test_metrics import scraped_until
 
 from fleet import Device, as_owner, enrol
 from outgoing import Destination, register
@@ -243,8 +244,8 @@ def test_disconnected_device_claims_nothing(
         with site.client() as leaving:
             leaving.send(b"".join(puller.request(CLAIM, {"wait": 30}) for _ in range(requests)))
             waiting = looked.get()
-            assert waiting.waiting.count == 1
-        until(lambda: waiting.waiting.count == 0, within_s=25)  # The claim would end by itself after 30 s.
+            assert waiting.waiting.waiters.count == 1
+        until(lambda: waiting.waiting.waiters.count == 0, within_s=25)  # The claim would end by itself after 30 s.
         puller.enqueue()
         assert [item["attempt"] for item in puller.claim()] == [1]
 
@@ -268,6 +269,23 @@ def test_waiting_claims_make_room_for_other_requests_and_do_not_delay_a_stop(
             assert site.ask(request("GET", "/healthz")).status == 200
         assert (waiting[1].answer().document["items"], len(lookups)) == ([], 4)
     assert "connections_exhausted" in [line["event"] for line in logged]
+
+
+def test_gauges_count_the_waiting_claims_and_reads(access: Access, folder: Path) -> None:
+    with signing_site(access, folder) as site:
+        puller = new_puller(new_publisher(site, folder))
+        [command] = puller.enqueue()
+        assert len(puller.claim()) == 1
+        path = f"/v1/projects/apollo/commands/{command}?wait=30"
+        with site.client() as first, site.client() as second, site.client() as reader:
+            first.send(puller.request(CLAIM, {"wait": 30}))
+            scraped_until(site.port, "postseal_waiting_claims", 1)
+            second.send(new_puller(new_publisher(site, folder)).request(CLAIM, {"wait": 30}))
+            reader.send(request("GET", path, credential=puller.publisher.sender))
+            scraped_until(site.port, "postseal_waiting_claims", 2)
+            scraped_until(site.port, "postseal_waiting_reads", 1)
+        scraped_until(site.port, "postseal_waiting_claims", 0)
+        scraped_until(site.port, "postseal_waiting_reads", 0)
 
 
 def test_a_full_process_closes_a_claim_rather_than_another_request_of_the_tenant() -> None:
@@ -406,9 +424,9 @@ def test_delayed_replays_are_limited_and_end_with_their_connection_or_the_servic
             with ExitStack() as leaving:
                 for _ in range(MAX_WAITING_PER_DEVICE - 1):
                     leaving.enter_context(site.client()).send(recorded)
-                until(lambda: bool(queues) and queues[0].waiting.count == MAX_WAITING_PER_DEVICE)
+                until(lambda: bool(queues) and queues[0].waiting.waiters.count == MAX_WAITING_PER_DEVICE)
                 assert site.ask(recorded).reason == "claim_repeated"
-            until(lambda: queues[0].waiting.count == 1)
+            until(lambda: queues[0].waiting.waiters.count == 1)
         assert staying.answer().reason == "claim_repeated"
 
 

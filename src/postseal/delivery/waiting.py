@@ -83,11 +83,6 @@ class WaitingClaims:
         self._claims: dict[str, dict[Waiter, WaitingClaim]] = {}  # Has the same tenants as `_polls`.
         self._polls: dict[str, asyncio.Task[None]] = {}
 
-    @property
-    def count(self) -> int:
-        """The number of waiting claims, including delayed repeats."""
-        return self.waiters.by_tenant.total()
-
     @contextmanager
     def register(self, caller: Caller, projects: frozenset[str]) -> Generator[WaitingClaim]:
         """Include a claim in its tenant's poll until the block ends."""

@@ -39,7 +39,7 @@ from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
 from postseal.registry.signing_keys import PemFolder, SigningKeys
 from postseal.settings import Settings
-from postseal.tasks import SharedTask, repeating
+from postseal.tasks import SharedTask, Waiters, repeating
 
 SAMPLE_EVERY_S = 1.0
 PROCESS_EVERY_S = 15.0
@@ -59,6 +59,8 @@ class Sampler:
     authenticator: Authenticator
     inbox: Inbox
     committer: Committer
+    claims: Waiters
+    reads: Waiters
     _worker: Worker | None = None
     sweeper: Sweeper | None = None
     pusher: Pusher | None = None
@@ -91,6 +93,8 @@ class Sampler:
             self._advance(self.metrics.swept, sweeper.counts.swept)
             self._advance(self.metrics.expiries_set, sweeper.counts.expiries_set)
             self._advance(self.metrics.sweeps_failed, sweeper.counts.failed)
+        self.metrics.waiting_claims.set(self.claims.count)
+        self.metrics.waiting_reads.set(self.reads.count)
         self._sample_database()
         self._sample_process()
 

@@ -265,7 +265,7 @@ async def test_a_long_poll_returns_when_a_delivery_arrives(
     async def comes(*, woken: bool) -> None:
         pulling = pulling_on(database)
         waiting = asyncio.create_task(pulling.claim(caller(destination), NUMBER, wait_s=LONG_S))
-        await until_async(lambda: pulling.waiting.count == 1)
+        await until_async(lambda: pulling.waiting.waiters.count == 1)
         fill(access, destination, 1)
         if woken:
             [waiter] = pulling.waiting.waiters.by_topic["acme/device-01"]
@@ -348,7 +348,7 @@ async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
         return ["lease"]
 
     waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in fleet]
-    await until_async(lambda: pulling.waiting.count == len(fleet))
+    await until_async(lambda: pulling.waiting.waiters.count == len(fleet))
     await until_async(lambda: all(each.idle.is_set() for each in pulling.waiting._claims["acme"].values()))
     monkeypatch.setattr(pulling, "_claim", claim_slowly)
     sql(access, "UPDATE queue SET due_at = due_at - interval '2 hours'")
@@ -408,7 +408,7 @@ async def test_long_polls_are_limited_per_device_and_end_on_shutdown(access: Acc
     devices = [greedy] * 5 + [other, other, foreign]
     claims = [asyncio.create_task(pulling.claim(device, NUMBER, wait_s=60)) for device in devices]
     async with asyncio.timeout(50):
-        assert (await claims[4], pulling.waiting.count) == ([], 7)
+        assert (await claims[4], pulling.waiting.waiters.count) == ([], 7)
         pulling.end()
         assert not any(await asyncio.gather(*claims, pulling.claim(other, NUMBER, wait_s=60)))
 
@@ -424,7 +424,7 @@ async def test_a_cancelled_long_poll_frees_its_capacity(access: Access, database
         waiting.cancel()
         async with asyncio.timeout(25):
             await asyncio.wait({waiting})
-        assert (pulling.waiting.count, pulling.waiting.waiters.by_topic) == (0, {})
+        assert (pulling.waiting.waiters.count, pulling.waiting.waiters.by_topic) == (0, {})
 
 
 async def test_a_claim_whose_caller_leaves_leases_nothing_and_keeps_its_connection(
