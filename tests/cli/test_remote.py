@@ -321,6 +321,8 @@ def test_a_command_for_a_device_that_has_left_causes_a_warning(
     assert "the device has left" in remote("rejected-event", "retry", tenant, "apollo", "d1").err
     broadcast = ("broadcast", "send", tenant, "apollo", *send[-2:], "--device", "d1")
     assert "have left this project, such as d1" in remote(*broadcast).err
+    assert remote("device", "retire", tenant, "d1").code == 0
+    assert "have left" not in remote(*broadcast).err  # A retired device cannot be invited again.
 
 
 def test_a_missing_signing_key_is_not_reported_as_a_passing_fault(

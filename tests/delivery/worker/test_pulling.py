@@ -332,6 +332,19 @@ async def test_claims_query_for_themselves_while_their_poll_fails(
     assert len(await asyncio.wait_for(waiting, 40)) == 1
 
 
+async def test_claims_add_no_load_while_their_poll_is_refused_for_overload(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    device, pulling, polls = caller(pull_destination(access)), pulling_on(database), spy_on_polls(monkeypatch)
+    polls.side_effect = Unavailable("the tenant has too many requests", is_excess=True)
+    monkeypatch.setattr(pulling, "_claim", claims := AsyncMock(return_value=[]))
+    waiting = asyncio.create_task(pulling.claim(device, NUMBER, wait_s=60))
+    await until_async(lambda: polls.call_count > 30)
+    assert claims.call_count == 1
+    pulling.end()
+    assert not await waiting
+
+
 async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
