@@ -69,7 +69,7 @@ MAX_STALLED_PASSES: Final = 3  # A project pauses after more immediate retries i
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
 EVENTS_CLOSED: Final = (
     "this device cannot resend %d events at or below the replay floor. The service may have lost them."
-    " Look for them in the feed"
+    " Look for them in the feed, and in the archive if the service has one"
 )
 BLOCKED: Final = {
     "sequence_conflict": (
