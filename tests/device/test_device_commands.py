@@ -379,14 +379,35 @@ def test_a_shared_read_never_crosses_a_tenant_or_project(
 
 
 @pytest.mark.usefixtures("device")
-def test_a_call_without_a_long_poll_asks_less_and_less_often(commands: Commands, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(("polls_per_s", "expected_s"), [(150, [1, 2, 4, 4, 1]), (1 / 8, [8, 4])])
+def test_a_call_without_a_long_poll_asks_less_and_less_often(
+    commands: Commands, monkeypatch: pytest.MonkeyPatch, polls_per_s: float, expected_s: list[int]
+):
     """The calls beyond the service's limit on long polls used up the rate limit of their credential."""
     command, pauses = send(commands), [0.0]
     monkeypatch.setattr("postseal.consumer.commands.MAX_WAIT_S", 0)
     monkeypatch.setattr("postseal.consumer.commands.time", Mock(monotonic=lambda: sum(pauses)))
     monkeypatch.setattr(commands._closed, "wait", pauses.append)
+    monkeypatch.setattr("postseal.consumer.commands.MAX_POLLS_PER_S", polls_per_s)
     assert commands.status(command, wait_s=12).state == "pending"
-    assert pauses[1:] == [1, 2, 4, 4, 1]
+    assert (pauses[1:], commands._waits) == (expected_s, set())
+
+
+@pytest.mark.usefixtures("device")
+def test_async_calls_use_no_thread_between_polls(
+    plane: Plane, new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the threads of 1,200 waiting calls starved each other, and the calls ended minutes late."""
+    monkeypatch.setattr("postseal.consumer.commands.MAX_WAIT_S", 0)
+    monkeypatch.setattr("postseal.consumer.commands.MIN_POLL_S", 3_600)
+
+    async def wait() -> None:
+        async with AsyncCommands(plane.url, credential(plane), PROJECT) as commands:
+            call = asyncio.create_task(commands.call("sensor", "heartbeat", beat(1), wait_s=3_600))
+            await until_async(lambda: bool(commands._waits) and not new_threads())
+            assert call.cancel()
+
+    asyncio.run(wait())
 
 
 @pytest.mark.usefixtures("device")

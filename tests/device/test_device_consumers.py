@@ -222,6 +222,27 @@ def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(
         asyncio.run(cancel(port))
 
 
+@pytest.mark.parametrize(("starting_s", "started"), [(3_600, 2), (0.001, 5)], ids=["fast service", "slow service"])
+def test_a_burst_of_async_calls_starts_gradually(
+    new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch, starting_s: float, started: int
+):
+    monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600)
+    monkeypatch.setattr("postseal.consumer.commands.MAX_STARTING", 2)
+    monkeypatch.setattr("postseal.consumer.commands.STARTING_S", starting_s)
+    requests = list[bytes]()
+
+    async def send_burst(port: int) -> None:
+        async with AsyncCommands(f"http://127.0.0.1:{port}", "credential", PROJECT) as commands:
+            calls = [asyncio.create_task(commands.send("sensor", "a")) for _ in range(5)]
+            await until_async(lambda: len(requests) >= started)
+            assert len(new_threads()) == started
+        for error in await asyncio.gather(*calls, return_exceptions=True):
+            assert "The client is closed" in str(error)
+
+    with listening(lambda connection: requests.append(read_request(connection))) as port:
+        asyncio.run(send_burst(port))
+
+
 def test_both_command_clients_have_the_same_methods():
     blocking, asynchronous = ({name for name in vars(each) if name[0] != "_"} for each in (Commands, AsyncCommands))
     assert blocking == asynchronous

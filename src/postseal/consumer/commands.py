@@ -1,14 +1,16 @@
 """Sending commands to devices and waiting for their results."""
 
+import asyncio
 import json
 import math
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, SupportsFloat, TypedDict, TypeVar, Unpack
 from uuid import UUID, uuid4
+from weakref import WeakValueDictionary
 
 from msgspec import Raw, Struct, to_builtins
 from msgspec.json import encode
@@ -34,13 +36,18 @@ from postseal.wire.payload import IDEMPOTENCY_KEY
 MAX_WAIT_S: Final = 25
 PAGE_ITEMS: Final = 100
 MIN_POLL_S: Final = 1.0  # A busy service ends long polls immediately.
-MAX_POLL_S: Final = 4.0  # Hundreds of calls that ask every second would exceed the credential's rate limit.
+MAX_POLL_S: Final = 4.0
+MAX_POLLS_PER_S: Final = 150  # For all waiting calls of a client. A credential may make 400 calls per second.
+MAX_STARTING: Final = 32
+"""How many asyncio calls may start a request at once. A thousand busy threads would starve each other."""
+STARTING_S: Final = 0.1  # A request that takes longer is waiting for the service, and no longer counts as starting.
 
 P = ParamSpec("P")
 T = TypeVar("T")
 Data = Mapping[str, Any] | None
 # The transport of each running long poll, by the event that cancels its asyncio call. A cancellation closes it.
 _long_polls: Final = dict[threading.Event, Transport]()
+_starting: Final = WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore]()  # Its users keep an entry alive.
 
 
 class CommandOptions(TypedDict, total=False):
@@ -147,6 +154,37 @@ class CommandTimeout(CommandError, TimeoutError):
         return f"{super().__str__()}: the device has not answered, and may still run it. Wait again, or cancel it."
 
 
+class _Wait:
+    """The timing of the long polls for one command's status. It is in the set `waits` during its block."""
+
+    def __init__(self, command: str, wait_s: float, waits: set["_Wait"]) -> None:
+        require_seconds(wait_s=wait_s)
+        self.path = _path_of(command)
+        self._began_s = time.monotonic()
+        self._deadline_s, self._interval_s = self._began_s + wait_s, MIN_POLL_S
+        self._waits = waits
+
+    def __enter__(self) -> Self:
+        self._waits.add(self)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._waits.discard(self)
+
+    def begin_poll(self) -> int:
+        """Return how many seconds the poll may take."""
+        self._began_s = time.monotonic()
+        return math.ceil(min(max(self._deadline_s - self._began_s, 0), MAX_WAIT_S))
+
+    def ends_with(self, status: CommandStatus) -> bool:
+        return status.done or time.monotonic() >= self._deadline_s
+
+    def next_pause_s(self) -> float:
+        next_s = min(self._began_s + max(self._interval_s, len(self._waits) / MAX_POLLS_PER_S), self._deadline_s)
+        self._interval_s = min(2 * self._interval_s, MAX_POLL_S)
+        return next_s - time.monotonic()
+
+
 class Commands:
     """Sends commands with a sender's credential. Threads and forked children may share it.
 
@@ -180,6 +218,7 @@ class Commands:
         self._transports = [self._connect()]
         self._idle = list(self._transports)
         self._closed = Latch()
+        self._waits = set[_Wait]()
 
     def __enter__(self) -> Self:
         return self
@@ -200,20 +239,10 @@ class Commands:
 
         `wait_s` begins once the command is stored. Before that, `retry_for_s` limits the retries.
         """
-        require_seconds(wait_s=wait_s)  # Fail before the command is stored.
-        if (key := options.get("idempotency_key")) is None:
-            key = options["idempotency_key"] = str(uuid4())
+        key = _prepare_call(wait_s, options)
         command = self.send(device, kind, data, **options)
-        advice = f"The command is stored, so do not send it again: call result({command!r}). The wait failed:"
-        try:
+        with _advising_on_stored(command, key):
             return self.result(command, wait_s=wait_s)
-        except Unavailable as error:
-            raise Unavailable(f"{advice} {error}") from None
-        except Refused as error:
-            if error.reason == Reason.NOT_FOUND:
-                lost = "The service has lost the command, probably in a failover or a restore."
-                raise Refused(error.reason, f"{lost} Send it again with idempotency_key={key!r}.") from None
-            raise Refused(error.reason, f"{advice} {error.detail or error.reason}") from None
 
     def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
         """Store a command durably on the service, and return its id.
@@ -245,27 +274,17 @@ class Commands:
         Retries during an outage can add `retry_for_s`. Raises CommandRejected, CommandFailed and CommandTimeout.
         If the handler succeeded but its value is missing, logs a warning and returns None. `status` then has a `code`.
         """
-        status = self.status(command, wait_s=wait_s)
-        if status.state == "succeeded":
-            if status.code:  # An exception would invite the caller to repeat a command that has taken effect.
-                log.warning("postseal: command %s succeeded, but its value is missing (%s).", command, status.code)
-            return status.value
-        if status.state == "rejected":
-            raise CommandRejected(status)
-        raise CommandFailed(status) if status.done else CommandTimeout(status)
+        return _value_of(self.status(command, wait_s=wait_s))
 
     def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
         """Return a command's status once it is done, or after `wait_s` seconds."""
-        require_seconds(wait_s=wait_s)
-        deadline_s, pause_s = time.monotonic() + wait_s, MIN_POLL_S
-        while True:
-            began_s = time.monotonic()
-            poll_s = math.ceil(min(max(deadline_s - began_s, 0), MAX_WAIT_S))
-            status = self._request("GET", _path_of(command), CommandStatus, wait_s=poll_s)
-            if status.done or time.monotonic() >= deadline_s:
-                return status
-            self._closed.wait(min(began_s + pause_s, deadline_s) - time.monotonic())
-            pause_s = min(2 * pause_s, MAX_POLL_S)
+        with _Wait(command, wait_s, self._waits) as wait:
+            while not wait.ends_with(status := self._poll(wait)):
+                self._closed.wait(wait.next_pause_s())
+        return status
+
+    def _poll(self, wait: _Wait) -> CommandStatus:
+        return self._request("GET", wait.path, CommandStatus, wait_s=wait.begin_poll())
 
     def results(self, broadcast: Broadcast, *, wait_s: float = 30.0) -> dict[str, CommandStatus]:
         """Return a broadcast's statuses by device, once all are done or after `wait_s` seconds.
@@ -375,6 +394,39 @@ class Commands:
                 self._idle.append(transport)
 
 
+def _prepare_call(wait_s: float, options: CommandOptions) -> str:
+    """Check `wait_s` before the command is stored. Return the idempotency key, and add one if it is missing."""
+    require_seconds(wait_s=wait_s)
+    if (key := options.get("idempotency_key")) is None:
+        key = options["idempotency_key"] = str(uuid4())
+    return key
+
+
+@contextmanager
+def _advising_on_stored(command: str, key: str) -> Generator[None]:
+    """If the wait for a stored command fails, tell the caller how to continue without running the command twice."""
+    advice = f"The command is stored, so do not send it again: call result({command!r}). The wait failed:"
+    try:
+        yield
+    except Unavailable as error:
+        raise Unavailable(f"{advice} {error}") from None
+    except Refused as error:
+        if error.reason == Reason.NOT_FOUND:
+            lost = "The service has lost the command, probably in a failover or a restore."
+            raise Refused(error.reason, f"{lost} Send it again with idempotency_key={key!r}.") from None
+        raise Refused(error.reason, f"{advice} {error.detail or error.reason}") from None
+
+
+def _value_of(status: CommandStatus) -> dict[str, Any] | None:
+    if status.state == "succeeded":
+        if status.code:  # An exception would invite the caller to repeat a command that has taken effect.
+            log.warning("postseal: command %s succeeded, but its value is missing (%s).", status.command, status.code)
+        return status.value
+    if status.state == "rejected":
+        raise CommandRejected(status)
+    raise CommandFailed(status) if status.done else CommandTimeout(status)
+
+
 def _path_of(command: str) -> str:
     require_type(str | UUID, "the id that `send` returns", command=command)
     if not command:
@@ -409,7 +461,14 @@ def _in_thread(
             return method(self.blocking, *args, **kwargs)
 
         try:
-            return await run_in_thread(work)
+            async with _starting.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(MAX_STARTING)):
+                running = run_in_thread(work)
+                try:
+                    await asyncio.wait([running], timeout=STARTING_S)
+                except asyncio.CancelledError:
+                    running.cancel()  # Otherwise asyncio would log the thread's error as never retrieved.
+                    raise
+            return await running
         finally:
             cancelled.set()
             if transport := _long_polls.pop(cancelled, None):
@@ -422,7 +481,7 @@ def _in_thread(
 
 
 class AsyncCommands:
-    """`Commands` for asyncio. Each running call uses a thread.
+    """`Commands` for asyncio. Each open request uses a thread. The requests of a burst start gradually.
 
     Cancelling a call aborts its long poll, but lets any other request finish. That does not cancel its command.
     """
@@ -432,6 +491,7 @@ class AsyncCommands:
         self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False
     ) -> None:
         self.blocking = Commands(url, credential, project, retry_for_s=retry_for_s, allow_http=allow_http)
+        self._waits = set[_Wait]()
 
     async def __aenter__(self) -> Self:
         return self
@@ -439,13 +499,34 @@ class AsyncCommands:
     async def __aexit__(self, *error: object) -> None:
         await self.close()
 
-    close = _in_thread(Commands.close)
-    call = _in_thread(Commands.call)
+    async def close(self) -> None:
+        """Close all connections. Running calls raise Unavailable, at the latest when their next poll is due."""
+        await run_in_thread(self.blocking.close)
+
+    async def call(
+        self, device: str, kind: str, data: Data = None, *, wait_s: float = 30.0, **options: Unpack[CommandOptions]
+    ) -> dict[str, Any] | None:
+        """Send a command and return the value of the device's handler. See `Commands.call`."""
+        key = _prepare_call(wait_s, options)
+        command = await self.send(device, kind, data, **options)
+        with _advising_on_stored(command, key):
+            return await self.result(command, wait_s=wait_s)
+
+    async def result(self, command: str, *, wait_s: float = 30.0) -> dict[str, Any] | None:
+        """Wait up to `wait_s` seconds, and return the value of the device's handler. See `Commands.result`."""
+        return _value_of(await self.status(command, wait_s=wait_s))
+
+    async def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
+        """Return a command's status once it is done, or after `wait_s` seconds."""
+        with _Wait(command, wait_s, self._waits) as wait:
+            while not wait.ends_with(status := await self._poll(wait)):  # noqa: ASYNC110 - it polls the service
+                await asyncio.sleep(wait.next_pause_s())
+        return status
+
+    _poll = _in_thread(Commands._poll)  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
     send = _in_thread(Commands.send)
     send_many = _in_thread(Commands.send_many)
     send_all = _in_thread(Commands.send_all)
-    result = _in_thread(Commands.result)
-    status = _in_thread(Commands.status)
     results = _in_thread(Commands.results)
     cancel = _in_thread(Commands.cancel)
     cancel_all = _in_thread(Commands.cancel_all)
