@@ -418,6 +418,27 @@ async def test_a_late_tenant_uses_the_reserved_permit_only_until_another_is_rele
         await asyncio.wait(tasks)
 
 
+@pytest.mark.parametrize(
+    ("other_error", "is_excess"),
+    [(None, True), (Unavailable(is_excess=True), True), (Unavailable(), False), (psycopg.OperationalError(), False)],
+)
+async def test_a_wait_for_the_share_blames_the_tenant_only_if_the_database_works(
+    other_error: Exception | None, is_excess: bool
+) -> None:
+    """Regression: while the database hung, devices with one open request were told to send fewer requests."""
+    shares = Shares(1, wait_s=0.01)
+
+    async def run(tenant: str, error: Exception | None = None) -> None:
+        async with shares.permit(tenant):
+            if error:
+                raise error
+
+    async with shares.permit("acme"):
+        refusal, _ = await asyncio.gather(run("acme"), run("globex", other_error), return_exceptions=True)
+    assert isinstance(refusal, Unavailable)
+    assert refusal.is_excess == is_excess
+
+
 async def test_waiting_for_a_connection_share_times_out(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "_shares", Shares(1, wait_s=0.1))
     gate = Gate()

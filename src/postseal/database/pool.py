@@ -83,6 +83,7 @@ BUSY = "the request timed out because the database is busy with other work: retr
 CANNOT_CONNECT = "cannot connect to the database: see `not_ready` in the log for the cause"
 """For `/readyz`, which is public. The cause names the host and the role, so it is only logged."""
 SHARE_USED = "the tenant is using its full share of the service: send fewer requests at once"
+STALLED = "the requests before this one do not finish: check the database's load and locks"
 TIMEOUTS = {
     psycopg.errors.LockNotAvailable.sqlstate: "a statement timed out waiting for a lock: find its holder in pg_locks",
     psycopg.errors.QueryCanceled.sqlstate: "a statement timed out: check the database's load, and run ANALYZE",
@@ -238,13 +239,18 @@ class Shares:
         self._waiting: dict[asyncio.Event, str] = {}
         self._wait_s = wait_s
         self._semaphores = WeakValueDictionary[str, FairSemaphore]()  # kept alive by holders and waiters
+        self._finished = 0  # Holders that have ended without a fault of the service.
 
     @asynccontextmanager
     async def permit(self, tenant: str | None) -> AsyncGenerator[None]:
-        """Hold one of the tenant's permits. None has no limit. Raises Unavailable after waiting `wait_s` seconds."""
+        """Hold one of the tenant's permits. None has no limit. Raises Unavailable after waiting `wait_s` seconds.
+
+        The error blames the tenant only if some holder has finished during the wait. Otherwise the database may hang.
+        """
         if tenant is None:
             yield
             return
+        finished_before, is_fault = self._finished, False
         semaphore = self._semaphores.get(tenant) or self._semaphores.setdefault(tenant, FairSemaphore(self._limit))
         async with AsyncExitStack() as held:
             try:
@@ -257,8 +263,16 @@ class Shares:
                     self._grant()
                     await granted.wait()
             except TimeoutError:
+                if self._finished == finished_before:
+                    raise Unavailable(BUSY, for_log=STALLED) from None
                 raise Unavailable(SHARE_USED, is_excess=True) from None
-            yield
+            try:
+                yield
+            except (Unavailable, psycopg.OperationalError) as error:
+                is_fault = not (isinstance(error, Unavailable) and (error.is_excess or error.is_fenced))
+                raise
+            finally:
+                self._finished += not is_fault
 
     def _grant(self) -> None:
         """Serve the tenants with the fewest permits first, so that none of them needs the reserved permit for long."""

@@ -54,10 +54,12 @@ class Groups(Generic[Item, Outcome]):
 
     async def _drain(self) -> None:
         current_caller.set("")  # The groups must not wait behind other requests of the caller that started this task.
-        while group := self._take():
+        fault = None
+        while group := self._take(fault):
             try:
-                outcomes = iter(await self._commit([item for each in group for item in each.items]))
+                outcomes, fault = iter(await self._commit([item for each in group for item in each.items])), None
             except Unavailable as error:
+                fault = error
                 for submission in group:
                     if not submission.outcomes.cancelled():
                         submission.outcomes.set_exception(error)
@@ -69,7 +71,8 @@ class Groups(Generic[Item, Outcome]):
             if len(group) > 1 and self._queued_items < GROUP_ITEMS:
                 await asyncio.sleep(GATHER_S)
 
-    def _take(self) -> list[_Submission[Item, Outcome]]:
+    def _take(self, fault: Unavailable | None) -> list[_Submission[Item, Outcome]]:
+        """Form the next group. Refuse the callers that have waited too long, with the previous group's `fault`."""
         group: list[_Submission[Item, Outcome]] = []
         size = 0
         while self._queue and size < GROUP_ITEMS:
@@ -78,8 +81,8 @@ class Groups(Generic[Item, Outcome]):
             if submission.outcomes.cancelled():
                 continue
             if time.monotonic() - submission.submitted_s > POOL_WAIT_S:
-                problem = "the request waited too long in the commit queue: retry it"
-                submission.outcomes.set_exception(Unavailable(problem, is_excess=True))
+                problem = "the request waited too long behind the tenant's other requests: retry it"
+                submission.outcomes.set_exception(fault or Unavailable(problem, is_excess=True))
                 continue
             group.append(submission)
             size += len(submission.items)

@@ -1,6 +1,7 @@
 """Concurrent callers share transactions, but not their failures."""
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +13,8 @@ from fleet import as_owner
 from outgoing import Destination, delivery_request, new_destination, require_whole, signing_key
 from postseal.database.access import Access
 from postseal.delivery.enqueue import Enqueued, NotEnqueued, Outbox
-from postseal.errors import DatabaseBusy, TenantFenced
+from postseal.delivery.groups import Groups
+from postseal.errors import DatabaseBusy, TenantFenced, Unavailable
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("public_key")]
 
@@ -70,3 +72,25 @@ async def test_every_signature_of_a_custom_key_store_is_verified(outbox: Outbox,
     outbox = replace(outbox, keys=FailingKeys(folder, forge, call=2))
     results = await asyncio.gather(*(enqueue_one(outbox, delivery_request()) for _ in range(2)))
     assert [type(result) for result in results] == [Enqueued, NotEnqueued]
+
+
+@pytest.mark.parametrize("fault", [None, Unavailable("the database hangs")])
+async def test_a_wait_for_a_group_blames_the_tenant_only_if_the_database_works(
+    monkeypatch: pytest.MonkeyPatch, fault: Unavailable | None
+) -> None:
+    monkeypatch.setattr("postseal.delivery.groups.POOL_WAIT_S", 60)
+    late = list[asyncio.Task[Sequence[int]]]()
+
+    async def commit(items: Sequence[int]) -> Sequence[int]:
+        late.append(asyncio.create_task(groups.submit([2])))
+        await asyncio.sleep(0)
+        monkeypatch.setattr("postseal.delivery.groups.POOL_WAIT_S", -1)
+        if fault:
+            raise fault
+        return items
+
+    groups = Groups(commit)
+    await asyncio.gather(groups.submit([1]), return_exceptions=True)
+    with pytest.raises(Unavailable) as refusal:
+        await late[0]
+    assert refusal.value.is_excess == (fault is None)
