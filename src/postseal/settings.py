@@ -117,7 +117,7 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     # Capacity
     commit_connections: Annotated[int, _meta("Group commit connections per process", ge=1, le=16)] = 1
-    max_waiting_reads: Annotated[int, _meta("Maximum concurrent long polls of readers per process", ge=0)] = 500
+    max_waiting_reads: Annotated[int, _meta("Long polls for events or command results per process", ge=0)] = 500
     min_free_disk_mb: Annotated[
         int, _meta("Free MiB on the embedded database's disk below which envelopes are `unavailable`", ge=0)
     ] = 256

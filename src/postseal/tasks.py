@@ -200,6 +200,8 @@ class Waiters:
         self.by_tenant = Counter[str]()
         self._by_caller = Counter[str]()
         self.has_ended = False
+        self.refused = 0
+        """How many waiters a limit has turned away so far."""
         self._limit = limit
         self._per_topic = per_topic
 
@@ -220,6 +222,7 @@ class Waiters:
             or (caller and self._by_caller[caller] >= max(1, left_to_caller * 4 // 5))
             or len(self.by_topic.get(topic, ())) >= self._per_topic
         ):
+            self.refused += not self.has_ended
             yield Waiter(after, may_wait=False)
             return
         waiter = Waiter(after, may_wait=True)

@@ -13,6 +13,7 @@ from email.utils import parsedate_to_datetime
 import pytest
 from raw_http import Client, get, post
 from served import Site, running_site
+from test_metrics import scraped_until
 
 from fleet import Device, as_owner, enrol, issue
 from postseal.database.access import Access
@@ -214,6 +215,7 @@ def test_long_polls_above_the_limit_return_immediately(access: Access, consumer:
             assert sequences(beyond) == []
             send(site, device, 1)
             assert sequences(reader) == [1]
+        scraped_until(site.port, "postseal_waits_refused_total", 2)
 
 
 def test_one_credential_cannot_take_all_long_polls_of_its_tenant(access: Access, consumer: str, looks: Looks) -> None:

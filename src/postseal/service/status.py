@@ -95,6 +95,7 @@ class Sampler:
             self._advance(self.metrics.sweeps_failed, sweeper.counts.failed)
         self.metrics.waiting_claims.set(self.claims.count)
         self.metrics.waiting_reads.set(self.reads.count)
+        self._advance(self.metrics.waits_refused, self.reads.refused)
         self._sample_database()
         self._sample_process()
 
