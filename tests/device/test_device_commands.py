@@ -399,12 +399,12 @@ def test_async_calls_use_no_thread_between_polls(
 ):
     """Regression: the threads of 1,200 waiting calls starved each other, and the calls ended minutes late."""
     monkeypatch.setattr("postseal.consumer.commands.MAX_WAIT_S", 0)
-    monkeypatch.setattr("postseal.consumer.commands.MIN_POLL_S", 3_600)
+    monkeypatch.setattr("postseal.consumer.commands._Wait.next_pause_s", pause := Mock(return_value=3_600))
 
     async def wait() -> None:
         async with AsyncCommands(plane.url, credential(plane), PROJECT) as commands:
             call = asyncio.create_task(commands.call("sensor", "heartbeat", beat(1), wait_s=3_600))
-            await until_async(lambda: bool(commands._waits) and not new_threads())
+            await until_async(lambda: pause.called and not new_threads())
             assert call.cancel()
 
     asyncio.run(wait())
