@@ -37,7 +37,7 @@ from postseal.device.storage.home import Home
 from postseal.errors import AdminError, Unavailable
 from postseal.registry.authentication import Authenticator, Caller
 from postseal.registry.kinds import put_kind
-from until import until, until_async
+from until import WAIT_LIMIT_S, until, until_async
 
 UNSETTLE = """
 WITH lost AS (DELETE FROM settlements WHERE tenant = %s RETURNING *)
@@ -379,7 +379,7 @@ def test_a_shared_read_never_crosses_a_tenant_or_project(
 
 
 @pytest.mark.usefixtures("device")
-@pytest.mark.parametrize(("polls_per_s", "expected_s"), [(150, [1, 2, 4, 4, 1]), (1 / 8, [8, 4])])
+@pytest.mark.parametrize(("polls_per_s", "expected_s"), [(150, [1, 2, 4, 4, 1]), (1 / 8, [1, 7, 4])])
 def test_a_call_without_a_long_poll_asks_less_and_less_often(
     commands: Commands, monkeypatch: pytest.MonkeyPatch, polls_per_s: float, expected_s: list[int]
 ):
@@ -390,11 +390,11 @@ def test_a_call_without_a_long_poll_asks_less_and_less_often(
     monkeypatch.setattr(commands._closed, "wait", pauses.append)
     monkeypatch.setattr("postseal.consumer.commands.MAX_POLLS_PER_S", polls_per_s)
     assert commands.status(command, wait_s=12).state == "pending"
-    assert (pauses[1:], commands._waits) == (expected_s, set())
+    assert pauses[1:] == expected_s
 
 
 @pytest.mark.usefixtures("device")
-def test_async_calls_use_no_thread_between_polls(
+def test_async_calls_pause_without_a_thread_until_the_client_closes(
     plane: Plane, new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: the threads of 1,200 waiting calls starved each other, and the calls ended minutes late."""
@@ -405,7 +405,8 @@ def test_async_calls_use_no_thread_between_polls(
         async with AsyncCommands(plane.url, credential(plane), PROJECT) as commands:
             call = asyncio.create_task(commands.call("sensor", "heartbeat", beat(1), wait_s=3_600))
             await until_async(lambda: pause.called and not new_threads())
-            assert call.cancel()
+        with pytest.raises(Unavailable, match=r"do not send it again.*The client is closed"):
+            await asyncio.wait_for(call, WAIT_LIMIT_S)
 
     asyncio.run(wait())
 

@@ -1,6 +1,7 @@
 """The consumer client behind proxies, and in forked processes."""
 
 import asyncio
+import gc
 import itertools
 import re
 import socket
@@ -194,8 +195,9 @@ def test_a_claim_that_arrives_after_its_retry_does_not_fence_the_reader(plane: P
 
 @pytest.mark.parametrize("is_long_poll", [True, False])
 def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(
-    new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch, is_long_poll: bool
+    new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_long_poll: bool
 ):
+    monkeypatch.setattr("postseal.consumer.commands.STARTING_S", 3_600)
     monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600)
     held: list[socket.socket] = []
 
@@ -220,6 +222,8 @@ def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(
 
     with listening(hold) as port:
         asyncio.run(cancel(port))
+    gc.collect()
+    assert "never retrieved" not in caplog.text
 
 
 @pytest.mark.parametrize(("starting_s", "started"), [(3_600, 2), (0.001, 5)], ids=["fast service", "slow service"])

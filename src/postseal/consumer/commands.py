@@ -37,7 +37,7 @@ MAX_WAIT_S: Final = 25
 PAGE_ITEMS: Final = 100
 MIN_POLL_S: Final = 1.0  # A busy service ends long polls immediately.
 MAX_POLL_S: Final = 4.0
-MAX_POLLS_PER_S: Final = 150  # For all waiting calls of a client. A credential may make 400 calls per second.
+MAX_POLLS_PER_S: Final = 150  # For a client's repeated polls of commands. A credential may make 400 calls per second.
 MAX_STARTING: Final = 32
 """How many asyncio calls may start a request at once. A thousand busy threads would starve each other."""
 STARTING_S: Final = 0.1  # A request that takes longer is waiting for the service, and no longer counts as starting.
@@ -47,7 +47,6 @@ T = TypeVar("T")
 Data = Mapping[str, Any] | None
 # The transport of each running long poll, by the event that cancels its asyncio call. A cancellation closes it.
 _long_polls: Final = dict[threading.Event, Transport]()
-_starting: Final = WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore]()  # Its users keep an entry alive.
 
 
 class CommandOptions(TypedDict, total=False):
@@ -154,22 +153,27 @@ class CommandTimeout(CommandError, TimeoutError):
         return f"{super().__str__()}: the device has not answered, and may still run it. Wait again, or cancel it."
 
 
-class _Wait:
-    """The timing of the long polls for one command's status. It is in the set `waits` during its block."""
+class _PollSlots:
+    """Spreads the polls of one client over time. It needs no lock, because a shared slot is harmless."""
 
-    def __init__(self, command: str, wait_s: float, waits: set["_Wait"]) -> None:
+    _latest_s = -math.inf
+
+    def reserve(self, deadline_s: float) -> float:
+        """Return the time of the next free slot, or `deadline_s` if that is earlier."""
+        if (slot_s := max(self._latest_s + 1 / MAX_POLLS_PER_S, time.monotonic())) < deadline_s:
+            self._latest_s = slot_s
+        return min(slot_s, deadline_s)
+
+
+class _Wait:
+    """The timing of the long polls for one command's status."""
+
+    def __init__(self, command: str, wait_s: float, slots: _PollSlots) -> None:
         require_seconds(wait_s=wait_s)
         self.path = _path_of(command)
         self._began_s = time.monotonic()
         self._deadline_s, self._interval_s = self._began_s + wait_s, MIN_POLL_S
-        self._waits = waits
-
-    def __enter__(self) -> Self:
-        self._waits.add(self)
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._waits.discard(self)
+        self._slots = slots
 
     def begin_poll(self) -> int:
         """Return how many seconds the poll may take."""
@@ -180,7 +184,7 @@ class _Wait:
         return status.done or time.monotonic() >= self._deadline_s
 
     def next_pause_s(self) -> float:
-        next_s = min(self._began_s + max(self._interval_s, len(self._waits) / MAX_POLLS_PER_S), self._deadline_s)
+        next_s = max(min(self._began_s + self._interval_s, self._deadline_s), self._slots.reserve(self._deadline_s))
         self._interval_s = min(2 * self._interval_s, MAX_POLL_S)
         return next_s - time.monotonic()
 
@@ -218,7 +222,7 @@ class Commands:
         self._transports = [self._connect()]
         self._idle = list(self._transports)
         self._closed = Latch()
-        self._waits = set[_Wait]()
+        self._slots = _PollSlots()
 
     def __enter__(self) -> Self:
         return self
@@ -278,9 +282,9 @@ class Commands:
 
     def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
         """Return a command's status once it is done, or after `wait_s` seconds."""
-        with _Wait(command, wait_s, self._waits) as wait:
-            while not wait.ends_with(status := self._poll(wait)):
-                self._closed.wait(wait.next_pause_s())
+        wait = _Wait(command, wait_s, self._slots)
+        while not wait.ends_with(status := self._poll(wait)):
+            self._closed.wait(wait.next_pause_s())
         return status
 
     def _poll(self, wait: _Wait) -> CommandStatus:
@@ -460,8 +464,9 @@ def _in_thread(
             cancellation.set(cancelled)
             return method(self.blocking, *args, **kwargs)
 
+        starting = self._starting  # pyright: ignore[reportPrivateUsage] - this function becomes a method
         try:
-            async with _starting.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(MAX_STARTING)):
+            async with starting.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(MAX_STARTING)):
                 running = run_in_thread(work)
                 try:
                     await asyncio.wait([running], timeout=STARTING_S)
@@ -481,7 +486,7 @@ def _in_thread(
 
 
 class AsyncCommands:
-    """`Commands` for asyncio. Each open request uses a thread. The requests of a burst start gradually.
+    """`Commands` for asyncio. Each open request uses a thread, and so does `results`. A burst starts gradually.
 
     Cancelling a call aborts its long poll, but lets any other request finish. That does not cancel its command.
     """
@@ -491,7 +496,10 @@ class AsyncCommands:
         self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False
     ) -> None:
         self.blocking = Commands(url, credential, project, retry_for_s=retry_for_s, allow_http=allow_http)
-        self._waits = set[_Wait]()
+        self._slots = _PollSlots()
+        # Each event loop needs its own. The running calls keep an entry alive.
+        self._starting = WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore]()
+        self._closed = WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Event]()
 
     async def __aenter__(self) -> Self:
         return self
@@ -500,8 +508,10 @@ class AsyncCommands:
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. Running calls raise Unavailable, at the latest when their next poll is due."""
+        """Close all connections. Running calls raise Unavailable."""
         await run_in_thread(self.blocking.close)
+        if closed := self._closed.get(asyncio.get_running_loop()):
+            closed.set()
 
     async def call(
         self, device: str, kind: str, data: Data = None, *, wait_s: float = 30.0, **options: Unpack[CommandOptions]
@@ -518,9 +528,12 @@ class AsyncCommands:
 
     async def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
         """Return a command's status once it is done, or after `wait_s` seconds."""
-        with _Wait(command, wait_s, self._waits) as wait:
-            while not wait.ends_with(status := await self._poll(wait)):  # noqa: ASYNC110 - it polls the service
-                await asyncio.sleep(wait.next_pause_s())
+        wait = _Wait(command, wait_s, self._slots)
+        closed = self._closed.setdefault(asyncio.get_running_loop(), asyncio.Event())
+        while not wait.ends_with(status := await self._poll(wait)):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait.next_pause_s()):
+                    await closed.wait()
         return status
 
     _poll = _in_thread(Commands._poll)  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
