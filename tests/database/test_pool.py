@@ -10,6 +10,7 @@ import resource
 import signal
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -239,6 +240,21 @@ async def test_a_long_wait_for_the_tenants_share_is_no_database_failure(
     assert (logged, single.stats().timeouts, single.failing()) == ([], 0, None)
 
 
+async def test_a_long_wait_behind_a_request_that_hangs_is_a_database_failure(
+    single: Database, monkeypatch: pytest.MonkeyPatch
+):
+    await single.transact(pid, tenant=None)
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 0.01)
+    late = asyncio.create_task(single.transact(pid, tenant="acme"))
+    with suppress(Unavailable):
+        async with single._shares.permit("acme"):
+            await asyncio.sleep(0)
+            await asyncio.sleep(0.02)
+            raise Unavailable
+    with pytest.raises(Unavailable, match="the database cannot be used"):
+        await late
+
+
 @pytest.mark.new_database
 async def test_a_success_hides_no_failure_of_a_function_with_the_same_name(access: Access):
     """Regression: the scan for deliveries kept `/readyz` green while the scan for webhooks failed."""
@@ -420,15 +436,16 @@ async def test_a_late_tenant_uses_the_reserved_permit_only_until_another_is_rele
 
 @pytest.mark.parametrize(
     ("other_error", "is_excess"),
-    [(None, True), (Unavailable(is_excess=True), True), (Unavailable(), False), (psycopg.OperationalError(), False)],
+    [(None, True), (Unavailable(is_excess=True), True)]
+    + [(error, False) for error in (Unavailable(), psycopg.OperationalError(), asyncio.CancelledError())],
 )
 async def test_a_wait_for_the_share_blames_the_tenant_only_if_the_database_works(
-    other_error: Exception | None, is_excess: bool
+    other_error: BaseException | None, is_excess: bool
 ) -> None:
     """Regression: while the database hung, devices with one open request were told to send fewer requests."""
     shares = Shares(1, wait_s=0.01)
 
-    async def run(tenant: str, error: Exception | None = None) -> None:
+    async def run(tenant: str, error: BaseException | None = None) -> None:
         async with shares.permit(tenant):
             if error:
                 raise error

@@ -239,7 +239,8 @@ class Shares:
         self._waiting: dict[asyncio.Event, str] = {}
         self._wait_s = wait_s
         self._semaphores = WeakValueDictionary[str, FairSemaphore]()  # kept alive by holders and waiters
-        self._finished = 0  # Holders that have ended without a fault of the service.
+        self.finished = 0
+        """How many holders have ended without a cancellation or a fault of the service."""
 
     @asynccontextmanager
     async def permit(self, tenant: str | None) -> AsyncGenerator[None]:
@@ -250,7 +251,7 @@ class Shares:
         if tenant is None:
             yield
             return
-        finished_before, is_fault = self._finished, False
+        finished_before, has_finished = self.finished, True
         semaphore = self._semaphores.get(tenant) or self._semaphores.setdefault(tenant, FairSemaphore(self._limit))
         async with AsyncExitStack() as held:
             try:
@@ -263,16 +264,16 @@ class Shares:
                     self._grant()
                     await granted.wait()
             except TimeoutError:
-                if self._finished == finished_before:
+                if self.finished == finished_before:
                     raise Unavailable(BUSY, for_log=STALLED) from None
                 raise Unavailable(SHARE_USED, is_excess=True) from None
             try:
                 yield
-            except (Unavailable, psycopg.OperationalError) as error:
-                is_fault = not (isinstance(error, Unavailable) and (error.is_excess or error.is_fenced))
+            except (Unavailable, psycopg.OperationalError, asyncio.CancelledError) as error:
+                has_finished = isinstance(error, Unavailable) and (error.is_excess or error.is_fenced)
                 raise
             finally:
-                self._finished += not is_fault
+                self.finished += has_finished
 
     def _grant(self) -> None:
         """Serve the tenants with the fewest permits first, so that none of them needs the reserved permit for long."""
@@ -465,7 +466,7 @@ class Database:
             return result
 
         clock = asyncio.get_running_loop().time
-        give_up_s, is_late = clock() + POOL_WAIT_S, False
+        give_up_s, is_late, finished_before = clock() + POOL_WAIT_S, False, self._shares.finished
         try:
             async with self._shares.permit(tenant):
                 is_late = give_up_s - clock() < POOL_WAIT_S / 2
@@ -479,7 +480,8 @@ class Database:
                             raise
         except psycopg.OperationalError as error:
             if isinstance(error, PoolTimeout):
-                if is_late and not self.connect_failure:  # The wait for the share took most of the time.
+                # The tenant is to blame if the wait for its share took most of the time, and the database works.
+                if is_late and self._shares.finished > finished_before and not self.connect_failure:
                     raise Unavailable(SHARE_USED, is_excess=True) from None
                 self._timeouts += 1
             self._log_failure(error, kind)

@@ -72,7 +72,7 @@ class Groups(Generic[Item, Outcome]):
                 await asyncio.sleep(GATHER_S)
 
     def _take(self, fault: Unavailable | None) -> list[_Submission[Item, Outcome]]:
-        """Form the next group. Refuse the callers that have waited too long, with the previous group's `fault`."""
+        """Form the next group. Callers that have waited too long fail, with the previous group's `fault` if any."""
         group: list[_Submission[Item, Outcome]] = []
         size = 0
         while self._queue and size < GROUP_ITEMS:
