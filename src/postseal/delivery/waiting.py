@@ -1,7 +1,7 @@
 """Claims that wait for a delivery.
 
 A claim queries the queue when it starts, when it is woken, and when its wait ends. An enqueue in this process wakes it
-at once. For retries, broadcasts and the enqueues of other processes, one poll covers all of a tenant's waiting claims.
+at once. For retries, broadcasts, bursts and other processes' enqueues, one poll covers all of a tenant's claims.
 """
 
 import asyncio
@@ -31,6 +31,8 @@ MAX_POLLED = 10_000
 MAX_WAITING_PER_DEVICE = 4
 MAX_WOKEN = 2
 """How many claims a poll lets query at once. Otherwise a broadcast would flood the tenant's share of the pool."""
+MAX_WOKEN_BY_ENQUEUES = 100
+"""How many of a tenant's claims may run because an enqueue has woken them. The poll wakes the rest of a burst."""
 SLOW_CLAIM_S = 0.1
 """After this time, a claim no longer counts towards MAX_WOKEN. It may be queued behind its device's other requests."""
 
@@ -57,6 +59,11 @@ class WaitingClaim:
     idle: asyncio.Event = field(default_factory=asyncio.Event)
     """Clear from the claim's start or wake-up until its query has finished."""
 
+    def wake(self) -> None:
+        """Make the claim query the queue again."""
+        self.idle.clear()
+        self.waiter.woken.set()
+
     async def wait(self, timeout_s: float) -> None:
         """Wait until the claim is woken, or for `timeout_s`."""
         self.idle.set()
@@ -82,6 +89,12 @@ class WaitingClaims:
         self._database = database
         self._claims: dict[str, dict[Waiter, WaitingClaim]] = {}  # Has the same tenants as `_polls`.
         self._polls: dict[str, asyncio.Task[None]] = {}
+        self._woken_by_enqueues: dict[str, set[WaitingClaim]] = {}
+
+    @property
+    def count(self) -> int:
+        """The number of waiting claims, without delayed repeats."""
+        return sum(map(len, self._claims.values()))
 
     @contextmanager
     def register(self, caller: Caller, projects: frozenset[str]) -> Generator[WaitingClaim]:
@@ -102,11 +115,14 @@ class WaitingClaims:
                 claim.idle.set()
 
     def wake(self, tenant: str, project: str, device: str) -> None:
-        """Wake the device's claims that wait for this project."""
+        """Wake the device's claims that wait for this project, unless too many of the tenant's claims are running."""
         claims = self._claims.get(tenant, {})
         for waiter in self.waiters.by_topic.get(f"{tenant}/{device}", ()):
-            if waiter in claims and project in claims[waiter].projects:
-                waiter.woken.set()
+            if (claim := claims.get(waiter)) and project in claim.projects:
+                running = {each for each in self._woken_by_enqueues.get(tenant, ()) if not each.idle.is_set()}
+                if len(running) < MAX_WOKEN_BY_ENQUEUES:
+                    self._woken_by_enqueues[tenant] = running | {claim}
+                    claim.wake()
 
     def end(self) -> None:
         """Stop polling, and make all current and future claims return without waiting."""
@@ -124,9 +140,10 @@ class WaitingClaims:
                 due = iter(await self._list_due(tenant, list(claims.values())))
         finally:
             del self._polls[tenant], self._claims[tenant]
+            self._woken_by_enqueues.pop(tenant, None)
 
     async def _list_due(self, tenant: str, claims: list[WaitingClaim]) -> list[WaitingClaim]:
-        """Return the claims with a delivery due, newest delivery first. Other devices thus overtake a broadcast.
+        """Return the claims with a delivery due, latest due time first. Other devices thus overtake a broadcast.
 
         After a fault, return all claims in random order. Their own queries then succeed, or report the fault.
         """
@@ -147,6 +164,5 @@ async def _wake_one_by_one(due: Iterator[WaitingClaim], waiting: Collection[Wait
     """Wake each claim once the previous one has finished its query, or after SLOW_CLAIM_S."""
     for claim in due:
         if claim.waiter in waiting and claim.idle.is_set():
-            claim.idle.clear()
-            claim.waiter.woken.set()
+            claim.wake()
             await wait_until_set(claim.idle, SLOW_CLAIM_S)

@@ -160,9 +160,7 @@ async def running_service(
         max_payload_bytes=settings.max_payload_bytes,
         kinds=outbox.kinds,
     )
-    sampler = Sampler(
-        metrics, access, gate, pools, authenticator, inbox, committer, pulling.waiting.waiters, waiting.waiters
-    )
+    sampler = Sampler(metrics, access, gate, pools, authenticator, inbox, committer, pulling.waiting, waiting.waiters)
     default_sender = configured_sender(settings, 0)  # It sends only destination tests, so it keeps no connection.
     check_keys = partial(check_key_files, settings, delivery, outbox.keys)
     service = Service(

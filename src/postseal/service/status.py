@@ -28,6 +28,7 @@ from postseal.database.pool import CANNOT_CONNECT, VOLUME_FULL, Database, descri
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import is_key_usable, read_fingerprint
 from postseal.delivery.sweep import Sweeper
+from postseal.delivery.waiting import WaitingClaims
 from postseal.delivery.worker import Worker
 from postseal.errors import Unavailable
 from postseal.feed.pusher import Pusher
@@ -59,7 +60,7 @@ class Sampler:
     authenticator: Authenticator
     inbox: Inbox
     committer: Committer
-    claims: Waiters
+    claims: WaitingClaims
     reads: Waiters
     _worker: Worker | None = None
     sweeper: Sweeper | None = None

@@ -265,7 +265,7 @@ async def test_a_long_poll_returns_when_a_delivery_arrives(
     async def comes(*, woken: bool) -> None:
         pulling = pulling_on(database)
         waiting = asyncio.create_task(pulling.claim(caller(destination), NUMBER, wait_s=LONG_S))
-        await until_async(lambda: pulling.waiting.waiters.count == 1)
+        await until_async(lambda: pulling.waiting.count == 1)
         fill(access, destination, 1)
         if woken:
             [waiter] = pulling.waiting.waiters.by_topic["acme/device-01"]
@@ -361,7 +361,7 @@ async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
         return ["lease"]
 
     waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in fleet]
-    await until_async(lambda: pulling.waiting.waiters.count == len(fleet))
+    await until_async(lambda: pulling.waiting.count == len(fleet))
     await until_async(lambda: all(each.idle.is_set() for each in pulling.waiting._claims["acme"].values()))
     monkeypatch.setattr(pulling, "_claim", claim_slowly)
     sql(access, "UPDATE queue SET due_at = due_at - interval '2 hours'")
@@ -370,6 +370,27 @@ async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
     assert max(Counter(poll for poll, _ in started).values()) <= MAX_WOKEN
     may_end.set()
     assert all(await asyncio.wait_for(asyncio.gather(*waiting), 40))
+
+
+async def test_enqueues_wake_few_claims_at_once_and_leave_the_rest_to_the_poll(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a burst of batches woke more claims than the tenant's connections could serve in time."""
+    monkeypatch.setattr("postseal.delivery.waiting.MAX_WOKEN_BY_ENQUEUES", 2)
+    monkeypatch.setattr("postseal.delivery.waiting.POLL_INTERVAL_S", LONG_S)
+    fleet, pulling = [pull_destination(access, f"device-{number}") for number in range(3)], pulling_on(database)
+    waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in fleet]
+    await until_async(lambda: pulling.waiting.count == len(fleet))
+    claims = list(pulling.waiting._claims["acme"].values())
+    await until_async(lambda: all(each.idle.is_set() for each in claims))
+    for each in fleet:
+        fill(access, each, 1)
+        pulling.waiting.wake("acme", each.project, each.name)
+    assert [each.waiter.woken.is_set() for each in claims] == [True, True, False]
+    assert all(await asyncio.wait_for(asyncio.gather(*waiting[:2]), 40))
+    pulling.waiting.wake("acme", fleet[2].project, fleet[2].name)
+    assert await asyncio.wait_for(waiting[2], 40)
+    pulling.end()
 
 
 async def test_slow_claims_do_not_hold_up_the_other_claims_of_a_poll():
@@ -421,7 +442,7 @@ async def test_long_polls_are_limited_per_device_and_end_on_shutdown(access: Acc
     devices = [greedy] * 5 + [other, other, foreign]
     claims = [asyncio.create_task(pulling.claim(device, NUMBER, wait_s=60)) for device in devices]
     async with asyncio.timeout(50):
-        assert (await claims[4], pulling.waiting.waiters.count) == ([], 7)
+        assert (await claims[4], pulling.waiting.count) == ([], 7)
         pulling.end()
         assert not any(await asyncio.gather(*claims, pulling.claim(other, NUMBER, wait_s=60)))
 
@@ -437,7 +458,7 @@ async def test_a_cancelled_long_poll_frees_its_capacity(access: Access, database
         waiting.cancel()
         async with asyncio.timeout(25):
             await asyncio.wait({waiting})
-        assert (pulling.waiting.waiters.count, pulling.waiting.waiters.by_topic) == (0, {})
+        assert (pulling.waiting.count, pulling.waiting.waiters.by_topic) == (0, {})
 
 
 async def test_a_claim_whose_caller_leaves_leases_nothing_and_keeps_its_connection(
