@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 from uuid import UUID, uuid4
 
 import pytest
@@ -28,7 +28,7 @@ from postseal.delivery import pull
 from postseal.delivery.pull import PullQueue
 from postseal.delivery.queue import Lease
 from postseal.delivery.waiting import MAX_WAITING_PER_DEVICE
-from postseal.http.server import _find_in_largest_group
+from postseal.http.server import Guard, _find_in_largest_group
 from postseal.registry import authentication
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
@@ -244,8 +244,8 @@ def test_disconnected_device_claims_nothing(
         with site.client() as leaving:
             leaving.send(b"".join(puller.request(CLAIM, {"wait": 30}) for _ in range(requests)))
             waiting = looked.get()
-            assert waiting.waiting.waiters.count == 1
-        until(lambda: waiting.waiting.waiters.count == 0, within_s=25)  # The claim would end by itself after 30 s.
+            assert waiting.waiting.count == 1
+        until(lambda: waiting.waiting.count == 0, within_s=25)  # The claim would end by itself after 30 s.
         puller.enqueue()
         assert [item["attempt"] for item in puller.claim()] == [1]
 
@@ -288,12 +288,22 @@ def test_gauges_count_the_waiting_claims_and_reads(access: Access, folder: Path)
         scraped_until(site.port, "postseal_waiting_reads", 0)
 
 
-def test_a_full_process_closes_a_claim_rather_than_another_request_of_the_tenant() -> None:
+def test_among_equal_callers_a_full_process_closes_a_waiting_claim(
+    access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Regression: the newest connection was closed, which was usually a sender's."""
-    claim, send = (
-        Mock(groups=[("acme",), ("acme", name)], is_claiming=name == "device") for name in ("device", "sender")
-    )
-    assert _find_in_largest_group({send: 1, claim: 1}) is claim
+    guards, create = list[Guard](), Guard.__init__
+    monkeypatch.setattr(Guard, "__init__", lambda self, *args, **kw: guards.append(self) or create(self, *args, **kw))
+    with signing_site(access, folder) as site, site.client() as answered, site.client() as waiting:
+        publisher = new_publisher(site, folder)
+        assert answered.ask(new_puller(publisher).request(CLAIM, {})).status == 200
+        [guard] = guards
+        assert not guard.claiming
+        [other] = [each for each in guard.connections.copy() if each.tenant and not each.is_closing()]
+        waiting.send(new_puller(publisher, "device-02").request(CLAIM, {"wait": 30}))
+        until(lambda: bool(guard.claiming))
+        [claim] = guard.claiming
+        assert _find_in_largest_group({other: 1, claim: 1}) is claim
 
 
 def test_a_waiting_claim_leases_nothing_after_a_newer_claim_in_any_process(puller: Puller) -> None:

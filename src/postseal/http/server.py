@@ -168,7 +168,7 @@ async def listening(service: Service, listener: socket.socket, *, routes: Sequen
     if routes:
         max_connections = math.ceil(max_connections * MAX_CONSOLE_CONNECTIONS / MAX_CONNECTIONS)
     app = App(service, routes)
-    guard = Guard(app, service.settings.receive_deadline_s, max_connections)
+    guard = Guard(app, service.settings.receive_deadline_s, max_connections, is_console=bool(routes))
     config = uvicorn.Config(
         guard,
         http=cast("type[asyncio.Protocol]", partial(Connection, guard)),
@@ -259,7 +259,7 @@ class _Owners:
 def _find_in_largest_group(amounts: Mapping["Connection", int]) -> "Connection":
     """Find the tenant with the largest total, then its largest caller and peer. Return their first connection.
 
-    Among equals, prefer a claim. Its device loses nothing, and claims again.
+    Among equals, prefer a claim. Its device loses no command, and claims again.
     """
     used = Counter[tuple[str | None, ...]]()
     for connection, amount in amounts.items():
@@ -274,8 +274,9 @@ class Guard:
     A connection without a tenant is anonymous. Anonymous connections are closed first when a limit is reached.
     """
 
-    def __init__(self, app: App, receive_deadline_s: float, max_connections: int) -> None:
+    def __init__(self, app: App, receive_deadline_s: float, max_connections: int, *, is_console: bool) -> None:
         self.app = app
+        self._is_console = is_console
         self.receive_deadline_s = receive_deadline_s
         self.max_connections = max_connections
         self.connections: set[Connection] = set()
@@ -295,6 +296,8 @@ class Guard:
         """Close a connection for a new one from `network`. Return whether one could be closed."""
         if self._log_throttle.admit():
             advice = "Unless this is a flood, add processes with --processes, or add servers."
+            if self._is_console:
+                advice = "The console's port has too many connections. Limit who can reach it."
             _log.warning("connections_exhausted", limit=self.max_connections, advice=advice)
         victim = (
             self.anonymous.find_oldest()
