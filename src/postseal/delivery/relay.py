@@ -35,7 +35,7 @@ from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, O
 from postseal.delivery.store import DestinationLock, find_locks
 from postseal.errors import Unavailable
 from postseal.limits import Cache, pause_if_busy
-from postseal.logs import cause_of, logging_errors
+from postseal.logs import Throttle, cause_of, logging_errors
 from postseal.registry.kinds import TenantKinds
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode, gives_up
 from postseal.tasks import wait_until_set
@@ -88,7 +88,9 @@ class WaitingIntent(Struct, frozen=True, gc=False):
 
     def refuse(self, code: EnqueueCode, detail: str) -> "RefusedIntent":
         """Describe a refusal. Only tries with the same code count towards abandoning the intent."""
-        return RefusedIntent(self.delivery, code, detail, self.tries if code == self.code else 0)
+        return RefusedIntent(
+            self.delivery, self.project, self.destination, code, detail, self.tries if code == self.code else 0
+        )
 
     def __repr__(self) -> str:
         return f"WaitingIntent({self.delivery})"  # keeps the data out of logs
@@ -98,6 +100,8 @@ class RefusedIntent(Struct, frozen=True, gc=False):
     """An intent that was not enqueued, after `tries` failures with the same code. `detail` never quotes the data."""
 
     delivery: UUID
+    project: str
+    destination: str
     code: EnqueueCode
     detail: str
     tries: int = 0
@@ -160,6 +164,7 @@ class Relay:
         self._database = database
         self._poll_s = poll_s
         self._on_commit = on_commit
+        self._log_throttle = Throttle()
         self._slow_tenants: set[str] = set()  # Their search times out, so a separate loop serves them.
         self._failed_tenants = Cache[str, bool](entries=10_000, ttl_s=BROADCAST_RETRY_S, clock=time.monotonic)
         # When a batch first met a lock, by (tenant, project) and by (tenant, project, holding transaction).
@@ -313,7 +318,10 @@ class Relay:
             self._on_commit()
         for code in EnqueueCode:  # Log only the first and last of an intent's consecutive failures.
             failed = [each for each in refused if each.code is code]
-            if first := [each for each in failed if not each.tries and not each.is_abandoned]:
+            first = [each for each in failed if not each.tries and not each.is_abandoned]
+            if first and self._log_throttle.admit(
+                tenant=tenant, code=code, to=(first[0].project, first[0].destination)
+            ):
                 _log.warning("intent_refused", tenant=tenant, **_summarise(first))
             if last := [each for each in failed if each.is_abandoned]:
                 _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
@@ -398,8 +406,10 @@ class Relay:
 
 
 def _summarise(refused: Sequence[RefusedIntent]) -> dict[str, object]:
+    """Count intents with the same code, and describe the first."""
     first = refused[0]
-    return {"intents": len(refused), "delivery": str(first.delivery), "code": first.code.value, "why": first.detail}
+    example = {"delivery": str(first.delivery), "project": first.project, "destination": first.destination}
+    return {"intents": len(refused), **example, "code": first.code.value, "why": first.detail}
 
 
 _ACTIVE_TENANTS = Statement("""

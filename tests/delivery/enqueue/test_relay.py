@@ -25,6 +25,7 @@ from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.failover import detect_rollback
 from postseal.delivery.relay import Relay, WaitingIntent, _Rounds, drop_intents, take_intents
+from postseal.logs import Throttle
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
@@ -191,6 +192,21 @@ async def test_invalid_intent_is_given_up_after_max_tries(
         assert given_up(access) == ({one} if tries == last else set())
     assert await relay.once() == 0
     assert [call.args for call in log.calls] == [("intent_refused",), ("intent_abandoned",)]
+
+
+async def test_refusals_are_logged_once_for_each_destination(
+    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a full destination caused several lines per second, and none of them named it."""
+    monkeypatch.setattr("postseal.delivery.relay._log", log := CapturingLogger())
+    monkeypatch.setattr(relay, "_log_throttle", Throttle(3_600))
+    for name in ("north", "north", "south"):
+        insert_intent(access, destination=name)
+        await relay.once()
+        with as_owner(access) as owner:
+            assert owner.execute("DELETE FROM intents RETURNING code").fetchall() == [("destination_unknown",)]
+    named = [(call.kwargs["project"], call.kwargs["destination"]) for call in log.calls]
+    assert named == [(destination.project, "north"), (destination.project, "south")]
 
 
 async def test_intent_that_the_database_rejects_is_isolated(
