@@ -533,7 +533,10 @@ def test_intents_are_removed_in_bulk(
     assert "Remove 2 intents in all projects of tenant acme?" in asked.err
     assert outbound("intent", "cancel", "acme", "--code", "expired", "--yes").text == "2 cancelled\n"
     assert outbound("intent", "cancel", "--yes", "--json").document == {"cancelled": 1}
-    assert audit_log(access)[-1] == ("intent.cancel", {"destination": None, "code": None, "intents": 1})
+    assert audit_log(access)[-1] == (
+        "intent.cancel",
+        {"destination": None, "code": None, "delivery": None, "intents": 1},
+    )
 
 
 def test_dismissed_dead_letters_count_as_cancelled(outbound: Cli, access: Access, destination: Destination) -> None:

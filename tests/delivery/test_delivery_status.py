@@ -394,7 +394,7 @@ def test_an_intent_with_the_id_of_a_delivery_does_not_hide_the_delivery(access: 
     [dead], [in_flight, waiting, elsewhere] = orders.kill(), orders.publish(3)
     orders.claim(fresh=1)
     for delivery in (dead, in_flight, waiting):
-        insert_intent(access, delivery=delivery, code="payload_invalid", due_at="infinity")
+        insert_intent(access, delivery=delivery)
     insert_intent(access, delivery=elsewhere, project="gemini")
 
     assert cancelled(orders, waiting) is Cancelled.CANCELLED
@@ -408,23 +408,21 @@ def test_an_intent_with_the_id_of_a_delivery_does_not_hide_the_delivery(access: 
     assert len(run_operation(access, list_intents, IntentQuery()).items) == 2
 
 
-def test_an_id_that_names_a_delivery_and_a_conflicting_intent_cancels_neither(access: Access):
+@pytest.mark.parametrize("code", ["idempotency_conflict", "destination_unknown"])
+def test_an_id_that_names_a_delivery_and_a_refused_intent_cancels_neither(access: Access, code: str):
     """Regression: an operator removed a refused intent, as its alert advised, and so cancelled a valid delivery."""
     orders = new_recipient(access)
-    [delivery], refused = orders.publish(), {"code": "idempotency_conflict", "due_at": "infinity"}
-    insert_intent(access, delivery=delivery, destination="shipping", **refused)
-    with pytest.raises(AdminError, match="cancel acme apollo --destination shipping --code idempotency_conflict"):
+    [delivery] = orders.publish()
+    insert_intent(access, delivery=delivery, code=code)
+    alone = insert_intent(access, code=code)
+    with pytest.raises(AdminError, match=f"postseal intent cancel acme apollo --delivery {delivery}"):
         run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))
-    assert (orders.rows("sequence", "queue"), len(run_operation(access, list_intents, IntentQuery()).items)) == (
-        [(1,)],
-        1,
-    )
+    assert run_operation(access, cancel_all_intents, IntentFilter("apollo", delivery=str(delivery))).cancelled == 1
+    assert orders.rows("sequence", "queue") == [(1,)]
 
-    alone = insert_intent(access, **refused)
-    run_operation(access, cancel_delivery, OneDelivery("apollo", str(alone)))
-    assert run_operation(access, cancel_all_intents, IntentFilter("apollo", "shipping", refused["code"])).cancelled == 1
-    insert_intent(access, delivery=delivery, project="gemini", **refused)
-    run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))
+    insert_intent(access, delivery=delivery, project="gemini", code=code)
+    for each in (alone, delivery):
+        run_operation(access, cancel_delivery, OneDelivery("apollo", str(each)))
     assert orders.rows("sequence", "queue") == []
     assert [each.project for each in run_operation(access, list_intents, IntentQuery()).items] == ["gemini"]
 

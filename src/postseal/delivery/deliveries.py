@@ -24,7 +24,7 @@ from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import Id, IdempotencyKey, ProjectId, Request, Result, Uuid, doc, from_milliseconds
 from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
-from postseal.rules.delivery import ADVICE, MAX_TRIES, Code, EnqueueCode, State, advise
+from postseal.rules.delivery import ADVICE, MAX_TRIES, Code, State, advise
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, parse_object
 
@@ -658,22 +658,14 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     show="delivery {delivery} will not be sent again; an earlier attempt may still take effect",
 )
 async def cancel_delivery(operator: Operator, request: OneDelivery) -> None:
-    """Cancel a pending delivery or an intent. Refuses if a delivery and a conflicting intent share the id."""
-    connection, tenant, project, delivery = (
-        operator.connection,
-        operator.tenant,
-        request.project,
-        UUID(request.delivery),
-    )
+    """Cancel a pending delivery or an intent. Refuses an id that a delivery and a refused intent share."""
+    connection, tenant = operator.connection, operator.tenant
+    project, delivery = request.project, UUID(request.delivery)
     cursor = await connection.execute(SHOW_INTENT, {"tenant": tenant, "delivery": delivery})
-    for intent in await decode_rows(cursor, UnsignedIntent):
-        if (intent.project, intent.code) == (project, EnqueueCode.IDEMPOTENCY_CONFLICT):
-            found = await find_delivery(connection, tenant, delivery)
-            if found and found.project == project and found.state not in ("unsealed", "cancelled", "expired"):
-                filters = f"{tenant} {project} --destination {intent.destination} --code {intent.code}"
-                raise AdminError(
-                    Reason.CONFLICT,
-                    "nothing was cancelled, because a delivery and a refused intent have this id. An operator can "
-                    f"remove such intents with `postseal intent cancel {filters}`. The id then names only the delivery",
-                )
+    if any(intent.project == project and intent.code for intent in await decode_rows(cursor, UnsignedIntent)):
+        found = await find_delivery(connection, tenant, delivery)
+        if found and found.project == project and found.state not in ("unsealed", "cancelled", "expired"):
+            problem = "nothing was cancelled, because a delivery and a refused intent have this id"
+            fix = f"postseal intent cancel {tenant} {project} --delivery {delivery}"
+            raise AdminError(Reason.CONFLICT, f"{problem}. An operator must first remove the intent: `{fix}`")
     await cancel_as(connection, operator.account, tenant, project, delivery)

@@ -17,7 +17,7 @@ from postseal.delivery.pending import (
     project_table,
 )
 from postseal.errors import AdminError
-from postseal.registry.fields import IdempotencyKey, Limit, ProjectFilter, Request, Result, doc
+from postseal.registry.fields import IdempotencyKey, Limit, ProjectFilter, Request, Result, Uuid, doc
 from postseal.registry.operation import DEFAULT_LIMIT, Operator, operation
 from postseal.rules.delivery import EnqueueCode
 
@@ -54,6 +54,7 @@ class IntentFilter(Request):
     project: ProjectFilter = None
     destination: DestinationFilter = None
     code: Annotated[CodeName | None, doc("Only intents with this code.", check=check_code(EnqueueCode))] = None
+    delivery: Annotated[Uuid | None, doc("Only the intent with this id.")] = None
 
 
 class IntentQuery(IntentFilter):
@@ -94,6 +95,7 @@ _CHOSEN: LiteralString = """
     AND (%(projects)s::text[] IS NULL OR i.project = ANY (%(projects)s))
     AND (%(destination)s::text IS NULL OR i.destination = %(destination)s)
     AND (%(code)s::text IS NULL OR i.code = %(code)s)
+    AND (%(delivery)s::uuid IS NULL OR i.delivery = %(delivery)s::uuid)
 """
 LIST_INTENTS: LiteralString = """
 SELECT * FROM (SELECT *, (extract(epoch FROM created_at) * 1000000)::bigint AS created_us FROM ({chosen}) AS i) AS i
@@ -175,19 +177,18 @@ async def count_intents(operator: Operator, request: IntentFilter) -> QueuedCoun
     show="{cancelled} cancelled",
 )
 async def cancel_all_intents(operator: Operator, request: IntentFilter) -> CancelledIntents:
-    """Remove all matching intents, in any order. Repeat an interrupted call. Use `delivery cancel` to remove one."""
+    """Remove all matching intents, in any order. Repeat an interrupted call."""
 
     async def run_batch(operator: Operator, row: _ProjectCount, start: int) -> tuple[int, int | None]:
         values = Scope(row.tenant, [row.project], request.destination).parameters()
-        values |= {"code": request.code, "newest": row.newest, "start": UUID(int=start)}
+        values |= {"code": request.code, "delivery": request.delivery, "newest": row.newest, "start": UUID(int=start)}
         values |= {"scanned": pending.MAX_SCANNED, "rows": pending.MAX_STEP_ROWS}
         scanned = await (await execute_indexed(operator.connection, SCAN_INTENTS, values)).fetchall()
         deliveries = [delivery for delivery, matches in scanned if matches]
         removed = (await operator.connection.execute(CANCEL_INTENTS, [row.tenant, deliveries, row.newest])).rowcount
         if removed:
-            await operator.audit(
-                "intent.cancel", row.project, destination=request.destination, code=request.code, intents=removed
-            )
+            filters = {"destination": request.destination, "code": request.code, "delivery": request.delivery}
+            await operator.audit("intent.cancel", row.project, **filters, intents=removed)
         return removed, scanned[-1][0].int + 1 if scanned else None
 
     total = 0

@@ -319,9 +319,7 @@ class Relay:
         for code in EnqueueCode:  # Log only the first and last of an intent's consecutive failures.
             failed = [each for each in refused if each.code is code]
             first = [each for each in failed if not each.tries and not each.is_abandoned]
-            if first and self._log_throttle.admit(
-                tenant=tenant, code=code, to=(first[0].project, first[0].destination)
-            ):
+            if first and self._log_throttle.admit(code=code, to=(tenant, first[0].project, first[0].destination)):
                 _log.warning("intent_refused", tenant=tenant, **_summarise(first))
             if last := [each for each in failed if each.is_abandoned]:
                 _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
