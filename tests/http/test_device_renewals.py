@@ -288,7 +288,7 @@ def test_revoked_credential_or_retired_device_cannot_renew(site: Site, device: D
     assert site.ask(get("/v1/projects/apollo/streams", device.token.reveal())).status == 200
     with as_owner(site.access) as owner:
         owner.execute("UPDATE credentials SET revoked_at = now() WHERE device = %s", [device.name])
-    assert ask(site, device, CREDENTIAL, next_of(generate_credential())).status in (401, 404)
+    assert ask(site, device, CREDENTIAL, next_of(generate_credential())).status == 401
     retired = enrol(site.access, f"retired-{uuid4()}")
     with as_owner(site.access) as owner:
         owner.execute("UPDATE devices SET retired_at = now() WHERE device = %s", [retired.name])

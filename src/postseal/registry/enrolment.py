@@ -272,8 +272,7 @@ async def add_key(
         if not await _lock_if_active(connection, tenant, device):
             _refuse("the device is retired")
         # A new key would stay valid after the revocation, and could recover a credential.
-        if await credentials.is_revoked(connection, tenant, caller.credential_id):
-            raise Refused(Reason.UNAUTHENTICATED, "the credential was revoked: enrol the device again")
+        await _require_unrevoked(connection, caller)
         known = await keys.find(connection, tenant, device, keyid)
         if known is None:
             if await keys.count(connection, tenant, device) >= MAX_KEYS:
@@ -293,13 +292,20 @@ async def add_key(
     return await database.transact(work, tenant=tenant)
 
 
+async def _require_unrevoked(connection: Connection, caller: Caller) -> None:
+    """Authentication uses a cache, so it accepts a revoked credential for a few seconds."""
+    if await credentials.is_revoked(connection, caller.tenant, caller.credential_id):
+        raise Refused(Reason.UNAUTHENTICATED, "the credential was revoked: enrol the device again")
+
+
 async def renew_credential(
     database: Database, caller: Caller, *, new_id: UUID, secret_hash: bytes, lifetime_s: int
 ) -> datetime:
     """Add a credential for a device whose request signature was verified, and return its expiry.
 
-    Raises Refused `not_found` if the caller's credential is not valid in this database, `conflict` if `new_id` is
-    taken or revoked or the chain is full, `enrolment_refused` if the device's projects have changed, and Unavailable.
+    Raises Refused `unauthenticated` if the caller's credential is revoked, `not_found` if it is otherwise not valid in
+    this database, `conflict` if `new_id` is taken or revoked or the chain is full, `enrolment_refused` if the device's
+    projects have changed, and Unavailable.
     """
     tenant, device = caller.tenant, caller.device or ""
     not_renewable = Refused(Reason.NOT_FOUND, "this service cannot renew the credential")
@@ -312,6 +318,7 @@ async def renew_credential(
         if not await _lock_if_active(connection, tenant, device):
             _refuse("the device is retired")
         if await credentials.find_expiry(connection, tenant, device, current_id) is None:
+            await _require_unrevoked(connection, caller)
             raise not_renewable
         if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
             return expires_at
