@@ -530,7 +530,7 @@ def test_intents_are_removed_in_bulk(
     why = outbound("delivery", "show", "acme", wrong["delivery"], "--json").document["why"]["sentence"]
     assert "data.kind is absent" in why
     asked = outbound("intent", "cancel", "acme", "--code", "expired")
-    assert "Remove 2 intents in all projects of tenant acme?" in asked.err
+    assert "Remove 2 intents in all projects of tenant acme, with code expired?" in asked.err
     assert outbound("intent", "cancel", "acme", "--code", "expired", "--yes").text == "2 cancelled\n"
     assert outbound("intent", "cancel", "--yes", "--json").document == {"cancelled": 1}
     assert audit_log(access)[-1] == (

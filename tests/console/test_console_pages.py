@@ -121,7 +121,9 @@ def test_a_form_never_reads_a_file(site: ConsoleSite, bare: Tenant, tmp_path: Pa
 def test_a_bulk_change_confirms_the_filter_that_was_counted(site: ConsoleSite, tenant: Tenant):
     visitor, path = site.sign_in(), tenant.base + "operations/dead_letters.dismiss_all"
     question = visitor.post(path, destination="orders")
-    assert f"Dismiss 3 dead letters in project apollo of tenant {tenant.name}?" in question.text
+    assert (
+        f"Dismiss 3 dead letters in project apollo of tenant {tenant.name}, with destination orders?" in question.text
+    )
     [confirmed] = question.find(r'name="confirmed" value="(\w+)"')
     assert "Dismiss 4 dead letters in" in visitor.post(path, confirmed=confirmed).text
     assert "Nothing matches" in visitor.post(path, destination="pump").text

@@ -514,7 +514,9 @@ class Operation(Generic[In, Out]):
             projects = f"project {project}"
         if tenant := document.get("tenant"):
             tenants = f"tenant {tenant}"
-        question = str(render(self.confirm or "", document | {"scope": f"{projects} of {tenants}"}))
+        filters = [f"{name} {document[name]}" for name in ("destination", "code", "delivery") if document.get(name)]
+        scope = f"{projects} of {tenants}" + (f", with {' and '.join(filters)}" if filters else "")
+        question = str(render(self.confirm or "", document | {"scope": scope}))
         count = document.get("count")
         if confirmed is None:
             return question, count
