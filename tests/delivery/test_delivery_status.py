@@ -40,6 +40,7 @@ from postseal.delivery.deliveries import (
     cancel_delivery,
     find_delivery,
     send_delivery_now,
+    show_in,
 )
 from postseal.delivery.intents import IntentFilter, IntentQuery, cancel_all_intents, list_intents
 from postseal.delivery.pending import PendingDeliveries, send_all_now
@@ -394,8 +395,10 @@ def test_an_intent_with_the_id_of_a_delivery_does_not_hide_the_delivery(access: 
     [dead], [in_flight, waiting, elsewhere] = orders.kill(), orders.publish(3)
     orders.claim(fresh=1)
     for delivery in (dead, in_flight, waiting):
-        insert_intent(access, delivery=delivery)
+        insert_intent(access, delivery=delivery, idempotency_key=shown(orders, delivery).idempotency_key)
     insert_intent(access, delivery=elsewhere, project="gemini")
+    for project, state in (("apollo", "pending"), ("gemini", "unsealed")):
+        assert transact(access, partial(show_in, tenant="acme", project=project, delivery=elsewhere)).state == state
 
     assert cancelled(orders, waiting) is Cancelled.CANCELLED
     insert_intent(access, delivery=waiting)
@@ -408,12 +411,13 @@ def test_an_intent_with_the_id_of_a_delivery_does_not_hide_the_delivery(access: 
     assert len(run_operation(access, list_intents, IntentQuery()).items) == 2
 
 
-@pytest.mark.parametrize("code", ["idempotency_conflict", "destination_unknown"])
-def test_an_id_that_names_a_delivery_and_a_refused_intent_cancels_neither(access: Access, code: str):
+@pytest.mark.parametrize("code", ["idempotency_conflict", "destination_unknown", None])
+def test_an_id_that_names_a_delivery_and_an_unrelated_intent_cancels_neither(access: Access, code: str | None):
     """Regression: an operator removed a refused intent, as its alert advised, and so cancelled a valid delivery."""
     orders = new_recipient(access)
     [delivery] = orders.publish()
-    insert_intent(access, delivery=delivery, code=code)
+    key = shown(orders, delivery).idempotency_key if code == "idempotency_conflict" else "other"
+    insert_intent(access, delivery=delivery, code=code, idempotency_key=key)
     alone = insert_intent(access, code=code)
     with pytest.raises(AdminError, match=f"postseal intent cancel acme apollo --delivery {delivery}"):
         run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))

@@ -648,8 +648,8 @@ async def _change_all(
 
 
 async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminError:
-    found = await find_delivery(operator.connection, operator.tenant, UUID(request.delivery))
-    if found is None or found.project != request.project:
+    found = await find_delivery(operator.connection, operator.tenant, UUID(request.delivery), [request.project])
+    if found is None:
         advice = "see `postseal dead-letter list`"
     elif found.destination_disabled_reason == "deleted":
         advice = "its destination was deleted"

@@ -351,18 +351,21 @@ ORDER BY attempt DESC LIMIT %(limit)s
 """
 
 
-async def find_delivery(connection: Connection, tenant: str, delivery: UUID) -> DeliveryDetails | None:
-    """Return the delivery with this id, or else the unsigned intent."""
+async def find_delivery(
+    connection: Connection, tenant: str, delivery: UUID, projects: Collection[str] | None = None
+) -> DeliveryDetails | None:
+    """Return the delivery with this id in one of `projects`, or else the unsigned intent. None means all projects."""
     key = {"tenant": tenant, "delivery": delivery}
     # The intent comes first. In the other order, both reads would miss an intent that is signed between them.
     intents = await decode_rows(await connection.execute(SHOW_INTENT, key), UnsignedIntent)
-    if deliveries := await decode_rows(await execute_indexed(connection, SHOW, key), DeliveryDetails):
+    deliveries = await decode_rows(await execute_indexed(connection, SHOW, key), DeliveryDetails)
+    if deliveries and (projects is None or deliveries[0].project in projects):
         [found] = deliveries
         position = {"tenant": tenant, "stream": found.stream, "sequence": found.sequence, "limit": MAX_ATTEMPTS_SHOWN}
         found.attempts = (await decode_rows(await connection.execute(LAST_ATTEMPTS, position), FailedAttempt))[::-1]
         found.why = _explain(tenant, found)
         return found
-    if intents:
+    if intents and (projects is None or intents[0].project in projects):
         [intent] = intents
         fields: dict[str, Any] = {name: getattr(intent, name, None) for name in DeliveryDetails.__struct_fields__}
         fields.update(state="unsealed", why=_explain_intent(intent), attempt=0, attempts=[])
@@ -459,8 +462,7 @@ def _explain_intent(intent: UnsignedIntent) -> Why:
 async def _require(
     connection: Connection, tenant: str, projects: Collection[str] | None, delivery: UUID
 ) -> DeliveryDetails:
-    found = await find_delivery(connection, tenant, delivery)
-    if found is None or (projects is not None and found.project not in projects):
+    if (found := await find_delivery(connection, tenant, delivery, projects)) is None:
         raise AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no such delivery here: see `postseal delivery list`")
     return found
 
@@ -615,8 +617,8 @@ async def cancel(connection: Connection, tenant: str, project: str, delivery: UU
     has_intent = (await execute_indexed(connection, CANCEL_INTENT, key)).rowcount > 0
     row = await (await connection.execute(LOCK_QUEUED, key)).fetchone()
     if has_intent and row is None:
-        signed = await find_delivery(connection, tenant, delivery)
-        if signed is None or signed.project != project or signed.state == "cancelled":
+        signed = await find_delivery(connection, tenant, delivery, [project])
+        if signed is None or signed.state == "cancelled":
             return Cancelled.INTENT_CANCELLED
     outcome = Cancelled(row[2]) if row else Cancelled.NOT_QUEUED
     if outcome in (Cancelled.CANCELLED, Cancelled.EXPIRED):
@@ -624,11 +626,25 @@ async def cancel(connection: Connection, tenant: str, project: str, delivery: UU
     return outcome
 
 
+async def _require_unambiguous(connection: Connection, tenant: str, project: str, delivery: UUID) -> None:
+    """Raise `conflict` if the id names a delivery and an intent, unless the intent only repeats the delivery."""
+    cursor = await connection.execute(SHOW_INTENT, {"tenant": tenant, "delivery": delivery})
+    for intent in await decode_rows(cursor, UnsignedIntent):
+        found = await find_delivery(connection, tenant, delivery, [project]) if intent.project == project else None
+        if found is None or found.state in ("unsealed", "cancelled", "expired"):
+            return
+        if intent.code or (intent.destination, intent.idempotency_key) != (found.destination, found.idempotency_key):
+            problem = "nothing was cancelled, because a delivery and an intent have this id"
+            fix = f"postseal intent cancel {tenant} {project} --delivery {delivery}"
+            raise AdminError(Reason.CONFLICT, f"{problem}. An operator must first remove the intent: `{fix}`")
+
+
 async def cancel_as(connection: Connection, account: str, tenant: str, project: str, delivery: UUID) -> Cancelled:
     """Cancel a delivery or an intent, with an audit event. A cancelled or expired delivery is no error.
 
-    Raises `not_found`, and `conflict` if the delivery is in flight or was settled in another way.
+    Raises `not_found`, and `conflict` if the delivery is in flight, was settled in another way, or shares its id.
     """
+    await _require_unambiguous(connection, tenant, project, delivery)
     outcome = await cancel(connection, tenant, project, delivery)
     if outcome is Cancelled.DELIVERING:
         advice = "To prevent another attempt, first run `postseal destination disable`"
@@ -658,14 +674,5 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     show="delivery {delivery} will not be sent again; an earlier attempt may still take effect",
 )
 async def cancel_delivery(operator: Operator, request: OneDelivery) -> None:
-    """Cancel a pending delivery or an intent. Refuses an id that a delivery and a refused intent share."""
-    connection, tenant = operator.connection, operator.tenant
-    project, delivery = request.project, UUID(request.delivery)
-    cursor = await connection.execute(SHOW_INTENT, {"tenant": tenant, "delivery": delivery})
-    if any(intent.project == project and intent.code for intent in await decode_rows(cursor, UnsignedIntent)):
-        found = await find_delivery(connection, tenant, delivery)
-        if found and found.project == project and found.state not in ("unsealed", "cancelled", "expired"):
-            problem = "nothing was cancelled, because a delivery and a refused intent have this id"
-            fix = f"postseal intent cancel {tenant} {project} --delivery {delivery}"
-            raise AdminError(Reason.CONFLICT, f"{problem}. An operator must first remove the intent: `{fix}`")
-    await cancel_as(connection, operator.account, tenant, project, delivery)
+    """Cancel a pending delivery or an intent. Refuses an id that a delivery and an unrelated intent share."""
+    await cancel_as(operator.connection, operator.account, operator.tenant, request.project, UUID(request.delivery))
