@@ -399,6 +399,8 @@ def test_an_intent_with_the_id_of_a_delivery_does_not_hide_the_delivery(access: 
     insert_intent(access, delivery=elsewhere, project="gemini")
     for project, state in (("apollo", "pending"), ("gemini", "unsealed")):
         assert transact(access, partial(show_in, tenant="acme", project=project, delivery=elsewhere)).state == state
+    with pytest.raises(AdminError, match="no such delivery"):
+        transact(access, partial(show_in, tenant="acme", project="mercury", delivery=elsewhere))
 
     assert cancelled(orders, waiting) is Cancelled.CANCELLED
     insert_intent(access, delivery=waiting)
