@@ -292,9 +292,10 @@ sys.exit(code)""")
     assert "no program 'no-such-program'. Give its full path" in device("receive", "--exec", "no-such-program").why
 
 
-def test_unreadable_result_file_does_not_run_the_program_again(device: Machine, decide: Decide):
+@pytest.mark.parametrize("create", ["mkdir", "mkfifo"])
+def test_unreadable_result_file_does_not_run_the_program_again(device: Machine, decide: Decide, create: str):
     decide()
-    assert device("receive", "--exec", "sh -c 'mkdir $RESULT_FILE'").code == 0
+    assert device("receive", "--exec", f"sh -c '{create} $RESULT_FILE'").code == 0
 
 
 def test_receive_follow_sends_and_receives_until_sigterm(device: Machine, decide: Decide):

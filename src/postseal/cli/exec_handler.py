@@ -66,6 +66,8 @@ def create(line: str, home: Home, timeout_s: int | None = None) -> Handler:
             lock_file = home.program_lock(command.project)
             exit_code = _run_program(program, json.dumps(record(command)) + "\n", env, lock_file, timeout_s)
             try:
+                if file.is_fifo():  # Opening it would wait for a writer.
+                    raise OSError(errno.EINVAL, "it is a pipe")
                 with file.open(encoding="utf-8-sig", errors="replace") as result:
                     answer = result.read(MAX_RESULT_CHARACTERS).strip()
             except FileNotFoundError:
