@@ -5,6 +5,7 @@ import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
@@ -172,6 +173,10 @@ async def repeating(
                     await call()
 
 
+is_waiting = ContextVar("is_waiting", default=False)
+"""Whether the current request is in `Waiter.wait`, or was cancelled there."""
+
+
 @dataclass(eq=False, slots=True)
 class Waiter:
     """A request that waits for its topic to pass the position `after`."""
@@ -183,7 +188,9 @@ class Waiter:
 
     async def wait(self, timeout_s: float) -> bool:
         """Wait up to `timeout_s` seconds. Return whether the waiter was woken since the previous call."""
+        is_waiting.set(True)
         is_woken = await wait_until_set(self.woken, timeout_s)
+        is_waiting.set(False)
         self.woken.clear()
         return is_woken
 

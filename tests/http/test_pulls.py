@@ -1,8 +1,10 @@
 """Pull deliveries over HTTP: claims, signature verification and fenced settlement."""
 
+import asyncio
 import base64
 import json
 import queue
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -25,9 +27,11 @@ from fleet import Device, as_owner, enrol
 from outgoing import Destination, register
 from postseal.database.access import Access
 from postseal.delivery import pull
+from postseal.delivery.groups import Groups
 from postseal.delivery.pull import PullQueue
 from postseal.delivery.queue import Lease
 from postseal.delivery.waiting import MAX_WAITING_PER_DEVICE
+from postseal.http import app
 from postseal.http.server import Guard, _find_in_largest_group
 from postseal.registry import authentication
 from postseal.wire import ed25519
@@ -286,6 +290,38 @@ def test_gauges_count_the_waiting_claims_and_reads(access: Access, folder: Path)
             scraped_until(site.port, "postseal_waiting_reads", 1)
         scraped_until(site.port, "postseal_waiting_claims", 0)
         scraped_until(site.port, "postseal_waiting_reads", 0)
+
+
+@pytest.mark.parametrize(("hanging_poll", "charged"), [(None, [1, 1]), (2, [1, 1, app.DISCONNECT_PERMITS])])
+def test_a_wait_for_a_command_is_cheap_unless_its_caller_leaves_during_a_query(
+    puller: Puller, monkeypatch: pytest.MonkeyPatch, hanging_poll: int | None, charged: list[int]
+) -> None:
+    """Regression: a web application's timeouts used up its rate limit at 45 calls per second."""
+    [command], site = puller.enqueue(), puller.publisher.site
+    charges, is_stuck, has_left = list[float](), threading.Event(), threading.Event()
+    submit, on_disconnect = Groups.submit, app.App.on_disconnect
+
+    async def hang() -> None:
+        is_stuck.set()
+        await asyncio.Future()
+
+    async def wait(*_: object) -> bool:
+        return len(charges) >= 2 and bool(await hang())
+
+    async def read(self: Groups[Any, Any], items: Any) -> Any:
+        return await (hang() if len(charges) == hanging_poll else submit(self, items))
+
+    monkeypatch.setattr("postseal.tasks.wait_until_set", wait)
+    monkeypatch.setattr(Groups, "submit", read)
+    monkeypatch.setattr(authentication.Authenticator, "charge_caller", lambda _, _who, n: n and charges.append(n))
+    monkeypatch.setattr(app.App, "on_disconnect", lambda *given: on_disconnect(*given) or has_left.set())
+    with site.client() as leaving:
+        leaving.send(
+            request("GET", f"/v1/projects/apollo/commands/{command}?wait=30", credential=puller.publisher.sender)
+        )
+        until(is_stuck.is_set)
+    until(has_left.is_set)
+    assert charges == charged
 
 
 def test_among_equal_callers_a_full_process_closes_a_waiting_claim(

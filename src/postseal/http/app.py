@@ -37,7 +37,7 @@ from postseal.limits import RateLimiter, metered, parse_address, peer_key, wait_
 from postseal.logs import cause_of
 from postseal.registry.authentication import Caller, RateLimited
 from postseal.service.compose import Service
-from postseal.tasks import SharedTask
+from postseal.tasks import SharedTask, is_waiting
 
 DISCONNECT_PERMITS = 50
 """Rate limit cost of a disconnect. A cancelled handler is not charged, and may close a database connection."""
@@ -178,9 +178,10 @@ class App:
         return self.refuse(request, error)
 
     def on_disconnect(self, request: Request) -> None:
-        """Charge the caller, or else the peer, for a handler that was cancelled."""
+        """Charge the caller, or else the peer, for a handler that was cancelled. Call this in the handler's task."""
         if request.caller:
-            self._authenticator.charge_caller(request.caller, DISCONNECT_PERMITS)
+            if not is_waiting.get():  # A long poll that waits has paid for its work, and holds no connection.
+                self._authenticator.charge_caller(request.caller, DISCONNECT_PERMITS)
         elif request.scope["raw_path"] not in PROBE_PATHS:
             if self._has_excess_disconnects(request):  # Show the flood in the metrics and the log.
                 self.refuse(request, Refused(Reason.PEER_RATE_LIMITED))

@@ -264,7 +264,7 @@ class SenderEndpoints:
             while waiter.may_wait and not command.done and (remaining_s := deadline_s - time.monotonic()) > 0:
                 if await waiter.wait(min(pause_s, remaining_s)):
                     break
-                self._service.authenticator.charge_caller(caller, CALL_PERMITS)
+                self._service.authenticator.charge_caller(caller, 1)  # Concurrent polls share a transaction.
                 command, pause_s = await self._find_command(request), min(1.5 * pause_s, LONGEST_POLL_S)
         await request.authenticate()  # The credential may have been revoked or changed during the wait.
         return command
