@@ -8,7 +8,7 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,6 +24,7 @@ from plane import PROJECT, NewThreads, Opened, Plane, beat, run_program, running
 
 from outgoing import insert_intent, new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, Feed, Refused
+from postseal.consumer.commands import _PollSlots, _Wait
 from postseal.delivery import commands as commands_module
 from postseal.delivery.commands import CommandsQuery, OneCommand, list_commands, show_command
 from postseal.delivery.dead_letters import RedriveAll, redrive_all
@@ -391,6 +392,17 @@ def test_a_call_without_a_long_poll_asks_less_and_less_often(
     monkeypatch.setattr("postseal.consumer.commands.MAX_POLLS_PER_S", polls_per_s)
     assert commands.status(command, wait_s=12).state == "pending"
     assert pauses[1:] == expected_s
+
+
+def test_only_running_waits_delay_the_polls_of_a_client(monkeypatch: pytest.MonkeyPatch):
+    """Regression: cancelled calls kept their slots, until new calls paused for their whole `wait_s`."""
+    monkeypatch.setattr("postseal.consumer.commands.time", Mock(monotonic=lambda: 0.0))
+    monkeypatch.setattr("postseal.consumer.commands.MAX_POLLS_PER_S", 1)
+    new_wait = partial(_Wait, str(uuid4()), 3_600, _PollSlots())
+    with ExitStack() as running:
+        assert [running.enter_context(new_wait()).next_pause_s() for _ in range(5)] == [1, 1, 2, 3, 4]
+    with new_wait() as wait:
+        assert wait.next_pause_s() == 1
 
 
 @pytest.mark.usefixtures("device")

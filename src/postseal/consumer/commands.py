@@ -154,15 +154,17 @@ class CommandTimeout(CommandError, TimeoutError):
 
 
 class _PollSlots:
-    """Spreads the polls of one client over time. It needs no lock, because a shared slot is harmless."""
+    """Limits the average rate of a client's repeated polls. It needs no lock, because a shared slot is harmless."""
 
-    _latest_s = -math.inf
+    def __init__(self) -> None:
+        self.waits = set["_Wait"]()
+        self._latest_s = -math.inf
 
-    def reserve(self, deadline_s: float) -> float:
-        """Return the time of the next free slot, or `deadline_s` if that is earlier."""
-        if (slot_s := max(self._latest_s + 1 / MAX_POLLS_PER_S, time.monotonic())) < deadline_s:
-            self._latest_s = slot_s
-        return min(slot_s, deadline_s)
+    def reserve(self) -> float:
+        """Return the time of the next free slot. Each running wait delays it by at most one slot."""
+        now_s, slot_s = time.monotonic(), 1 / MAX_POLLS_PER_S
+        self._latest_s = min(max(self._latest_s + slot_s, now_s), now_s + len(self.waits) * slot_s)
+        return self._latest_s
 
 
 class _Wait:
@@ -175,6 +177,13 @@ class _Wait:
         self._deadline_s, self._interval_s = self._began_s + wait_s, MIN_POLL_S
         self._slots = slots
 
+    def __enter__(self) -> Self:
+        self._slots.waits.add(self)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._slots.waits.discard(self)
+
     def begin_poll(self) -> int:
         """Return how many seconds the poll may take."""
         self._began_s = time.monotonic()
@@ -184,7 +193,7 @@ class _Wait:
         return status.done or time.monotonic() >= self._deadline_s
 
     def next_pause_s(self) -> float:
-        next_s = max(min(self._began_s + self._interval_s, self._deadline_s), self._slots.reserve(self._deadline_s))
+        next_s = min(max(self._began_s + self._interval_s, self._slots.reserve()), self._deadline_s)
         self._interval_s = min(2 * self._interval_s, MAX_POLL_S)
         return next_s - time.monotonic()
 
@@ -282,9 +291,9 @@ class Commands:
 
     def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
         """Return a command's status once it is done, or after `wait_s` seconds."""
-        wait = _Wait(command, wait_s, self._slots)
-        while not wait.ends_with(status := self._poll(wait)):
-            self._closed.wait(wait.next_pause_s())
+        with _Wait(command, wait_s, self._slots) as wait:
+            while not wait.ends_with(status := self._poll(wait)):
+                self._closed.wait(wait.next_pause_s())
         return status
 
     def _poll(self, wait: _Wait) -> CommandStatus:
@@ -486,8 +495,9 @@ def _in_thread(
 
 
 class AsyncCommands:
-    """`Commands` for asyncio. Each open request uses a thread, and so does `results`. A burst starts gradually.
+    """`Commands` for asyncio. Each open request uses a thread. `results` keeps its thread between polls.
 
+    The requests of a burst start gradually.
     Cancelling a call aborts its long poll, but lets any other request finish. That does not cancel its command.
     """
 
@@ -509,9 +519,11 @@ class AsyncCommands:
 
     async def close(self) -> None:
         """Close all connections. Running calls raise Unavailable."""
+        self.blocking._closed.set()  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001 - woken calls must not poll
+        for loop, closed in self._closed.copy().items():
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(closed.set)
         await run_in_thread(self.blocking.close)
-        if closed := self._closed.get(asyncio.get_running_loop()):
-            closed.set()
 
     async def call(
         self, device: str, kind: str, data: Data = None, *, wait_s: float = 30.0, **options: Unpack[CommandOptions]
@@ -528,12 +540,12 @@ class AsyncCommands:
 
     async def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
         """Return a command's status once it is done, or after `wait_s` seconds."""
-        wait = _Wait(command, wait_s, self._slots)
         closed = self._closed.setdefault(asyncio.get_running_loop(), asyncio.Event())
-        while not wait.ends_with(status := await self._poll(wait)):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait.next_pause_s()):
-                    await closed.wait()
+        with _Wait(command, wait_s, self._slots) as wait:
+            while not wait.ends_with(status := await self._poll(wait)):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(wait.next_pause_s()):
+                        await closed.wait()
         return status
 
     _poll = _in_thread(Commands._poll)  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
