@@ -316,14 +316,20 @@ class Relay:
             enqueued, refused = 0, await self._database.transact(refuse, tenant=tenant)
         if enqueued:
             self._on_commit()
-        for code in EnqueueCode:  # Log only the first and last of an intent's consecutive failures.
-            failed = [each for each in refused if each.code is code]
+        self._log_refusals(tenant, refused)
+        return enqueued + len(refused) + len(blocked)
+
+    def _log_refusals(self, tenant: str, refused: Sequence[RefusedIntent]) -> None:
+        """Log only the first and last of an intent's consecutive failures, in one line per destination and code."""
+        groups: dict[tuple[str, str, EnqueueCode], list[RefusedIntent]] = {}
+        for each in refused:
+            groups.setdefault((each.project, each.destination, each.code), []).append(each)
+        for cause, failed in groups.items():
             first = [each for each in failed if not each.tries and not each.is_abandoned]
-            if first and self._log_throttle.admit(code=code, to=(tenant, first[0].project, first[0].destination)):
+            if first and self._log_throttle.admit(tenant=tenant, cause=cause):
                 _log.warning("intent_refused", tenant=tenant, **_summarise(first))
             if last := [each for each in failed if each.is_abandoned]:
                 _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
-        return enqueued + len(refused) + len(blocked)
 
     async def _take_unlocked(self, connection: Connection, tenant: str, only: UUID | None) -> list[WaitingIntent]:
         """Take a batch without the projects that a locked destination stalls."""
@@ -404,7 +410,7 @@ class Relay:
 
 
 def _summarise(refused: Sequence[RefusedIntent]) -> dict[str, object]:
-    """Count intents with the same code, and describe the first."""
+    """Count intents with the same destination and code, and describe the first."""
     first = refused[0]
     example = {"delivery": str(first.delivery), "project": first.project, "destination": first.destination}
     return {"intents": len(refused), **example, "code": first.code.value, "why": first.detail}

@@ -200,11 +200,12 @@ async def test_refusals_are_logged_once_for_each_destination(
     """Regression: a full destination caused several lines per second, and none of them named it."""
     monkeypatch.setattr("postseal.delivery.relay._log", log := CapturingLogger())
     monkeypatch.setattr(relay, "_log_throttle", Throttle(3_600))
-    for name in ("north", "north", "south"):
-        insert_intent(access, destination=name)
+    for batch in (["north"], ["north", "south"]):
+        for name in batch:
+            insert_intent(access, destination=name)
         await relay.once()
         with as_owner(access) as owner:
-            assert owner.execute("DELETE FROM intents RETURNING code").fetchall() == [("destination_unknown",)]
+            assert set(owner.execute("DELETE FROM intents RETURNING code")) == {("destination_unknown",)}
     named = [(call.kwargs["project"], call.kwargs["destination"]) for call in log.calls]
     assert named == [(destination.project, "north"), (destination.project, "south")]
 
