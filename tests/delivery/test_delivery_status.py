@@ -432,6 +432,10 @@ def test_an_id_that_names_a_delivery_and_an_unrelated_intent_cancels_neither(acc
     assert orders.rows("sequence", "queue") == []
     assert [each.project for each in run_operation(access, list_intents, IntentQuery()).items] == ["gemini"]
 
+    orders.as_owner("UPDATE intents SET project = 'apollo'")
+    with pytest.raises(AdminError, match="nothing was cancelled"):  # A repeated call must not remove the intent.
+        run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))
+
 
 def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
     orders = new_recipient(access)

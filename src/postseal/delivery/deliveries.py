@@ -24,7 +24,7 @@ from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import Id, IdempotencyKey, ProjectId, Request, Result, Uuid, doc, from_milliseconds
 from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
-from postseal.rules.delivery import ADVICE, MAX_TRIES, Code, State, advise
+from postseal.rules.delivery import ADVICE, MAX_TRIES, Code, EnqueueCode, State, advise
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, parse_object
 
@@ -627,13 +627,14 @@ async def cancel(connection: Connection, tenant: str, project: str, delivery: UU
 
 
 async def _require_unambiguous(connection: Connection, tenant: str, project: str, delivery: UUID) -> None:
-    """Raise `conflict` if the id names a delivery and an intent, unless the intent only repeats the delivery."""
+    """Raise `conflict` if the id names a delivery, and an intent with a conflict or another destination or key."""
     cursor = await connection.execute(SHOW_INTENT, {"tenant": tenant, "delivery": delivery})
     for intent in await decode_rows(cursor, UnsignedIntent):
         found = await find_delivery(connection, tenant, delivery, [project]) if intent.project == project else None
-        if found is None or found.state in ("unsealed", "cancelled", "expired"):
+        if found is None or found.state == "unsealed":
             return
-        if intent.code or (intent.destination, intent.idempotency_key) != (found.destination, found.idempotency_key):
+        is_repeat = (intent.destination, intent.idempotency_key) == (found.destination, found.idempotency_key)
+        if not is_repeat or intent.code == EnqueueCode.IDEMPOTENCY_CONFLICT:
             problem = "nothing was cancelled, because a delivery and an intent have this id"
             fix = f"postseal intent cancel {tenant} {project} --delivery {delivery}"
             raise AdminError(Reason.CONFLICT, f"{problem}. An operator must first remove the intent: `{fix}`")

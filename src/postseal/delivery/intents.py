@@ -189,12 +189,12 @@ async def cancel_all_intents(operator: Operator, request: IntentFilter) -> Cance
         if removed:
             filters = {"destination": request.destination, "code": request.code, "delivery": request.delivery}
             await operator.audit("intent.cancel", row.project, **filters, intents=removed)
-        return removed, scanned[-1][0].int + 1 if scanned else None
+        return removed, scanned[-1][0].int + 1 if scanned and not request.delivery else None
 
     total = 0
     # Intents that an application adds during this call are kept.
     for row in await operator.transact(_count_by_project, request):
-        start = 0
+        start = UUID(request.delivery).int if request.delivery else 0
         with operator.skip_if_blocked(row.tenant, row.project):
             while start is not None and start < 2**128:
                 removed, start = await operator.for_tenant(row.tenant).transact(run_batch, row, start)

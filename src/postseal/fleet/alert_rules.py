@@ -211,7 +211,7 @@ SELECT scope.project, 'intents/' || c.code,
        concat('are refused: see `postseal intent list --code ', c.code, '`, then ', c.remedy)
 FROM unnest(%(scope)s::text[]) AS scope (project), (VALUES
     ('destination_unknown', 'create the destination. If it cannot exist, cancel only the intents for that destination'),
-    ('idempotency_conflict', 'send them with new keys and ids, and run `postseal intent cancel` with that --code'),
+    ('idempotency_conflict', 'resend with new keys and ids, and run `postseal intent cancel --delivery OLD_ID`'),
     ('payload_invalid', 'add or widen the kind, and they are retried. Cancel them only if their data is wrong'),
     ('signing_key_missing', 'give the workers the file of the signing key, or run `postseal key create`'),
     ('signing_failed', 'read `not_signed` in the log of the worker')
