@@ -40,7 +40,7 @@ from postseal.service.compose import Service
 from postseal.tasks import SharedTask, is_waiting
 
 DISCONNECT_PERMITS = 50
-"""Rate limit cost of a disconnect. A cancelled handler is not charged, and may close a database connection."""
+"""Rate limit cost of a disconnect, unless a long poll is idle. A cancelled handler may close a database connection."""
 MAX_PATH_BYTES = 1024
 """Far more than any route needs. A longer path is not matched, because each route's pattern would scan it."""
 

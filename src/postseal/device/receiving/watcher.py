@@ -199,7 +199,7 @@ def _find_markers(home: Home) -> dict[Path, Attempt | None]:
 
 def _advise_restart(pid: int) -> str:
     receiver = f"process {pid}" if pid else "the receiver"
-    return f"If it hangs, restart {receiver}. If SIGTERM does not end it, repeat the signal up to twice."
+    return f"If it hangs, restart {receiver}. If SIGTERM does not end it, send it up to two more times."
 
 
 def _describe_crash(attempt: Attempt, problem: str = "a process ended while it handled a command") -> Condition:
