@@ -1,6 +1,6 @@
 # Each target installs its dependencies from the hashed lock files.
 
-PYTHON ?= python3
+PYTHON ?= $(or $(shell command -v python$$(cat .python-version)),python3)
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
@@ -133,7 +133,7 @@ lock: $(VENV)/.dev ## update the lock files (exact versions and hashes, no addre
 	$(BIN)/uv pip compile $(LOCK) -o bench/peers/requirements.txt bench/peers/requirements.in
 	$(BIN)/uv pip compile $(LOCK) -o bench/ha/requirements.txt bench/ha/requirements.in
 
-LOCK := --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-header --no-annotate
+LOCK := --quiet --upgrade --universal --python-version $$(cat .python-version) --generate-hashes --no-emit-index-url --no-header --no-annotate
 
 clean: ## remove the environment
 	rm -rf $(VENV)
