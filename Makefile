@@ -81,7 +81,7 @@ bench-connected: $(VENV)/.dev ## measure 2,000 devices that wait for commands, a
 bench-parts: $(VENV)/.dev ## time each step of ingest separately
 	$(BIN)/python -m bench.parts
 
-bench-outbox: $(VENV)/.dev ## install other PostgreSQL queues and compare deliveries with them (needs npm)
+bench-outbox: $(VENV)/.dev ## install other PostgreSQL queues and compare deliveries with them (needs Node.js 26)
 	$(BIN)/python -m bench.outbox $(ARGS)
 
 ha: $(VENV)/.server build/patroni/.installed ## inject faults into a Patroni cluster (needs etcd and caddy)

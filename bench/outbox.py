@@ -17,7 +17,7 @@ Claim times are the median milliseconds for 100 deliveries, from the second half
 * `claim_ms_million`: with a million pending deliveries, a tenth of them due in a month, and 100,000 dead letters
 * `claim_ms_held`: the same, while another transaction stays open
 
-Writes `bench/results/outbox.json`. `--no-peers --claims 0` measures only postseal's rates, and needs no npm.
+Writes `bench/results/outbox.json`. `--no-peers --claims 0` measures only postseal's rates, and needs no Node.js.
 """
 
 import argparse

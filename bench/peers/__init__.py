@@ -67,7 +67,7 @@ class Installed:
         subprocess.run([*pip, "--no-deps", "--require-hashes", "-r", str(HERE / "requirements.txt")], check=True)
         for name in ("package.json", "package-lock.json"):
             shutil.copy(HERE / name, self._folder)
-        npm = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel", "error"]
+        npm = ["npm", "ci", "--engine-strict", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel", "error"]
         subprocess.run(npm, cwd=self._folder, stdout=subprocess.DEVNULL, check=True)
 
     def versions(self) -> dict[str, str]:
@@ -77,13 +77,13 @@ class Installed:
         for manifest in self._folder.glob("node_modules/*/package.json"):
             package = json.loads(manifest.read_text())
             found.setdefault(package["name"], package["version"])
-        node = {"node": subprocess.run([self._node(), "--version"], capture_output=True, text=True, check=True).stdout}
+        node = {"node": subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout}
         return {peer.name: found[peer.name] for peer in PEERS} | {"node": node["node"].strip().removeprefix("v")}
 
     def drive(self, peer: Peer, action: str, jobs: int, environment: Mapping[str, str]) -> float:
         """Run `action` and return its duration in seconds. Raises RuntimeError with the driver's output."""
         program = str(self._folder / peer.driver)
-        command = [str(self._python) if program.endswith(".py") else self._node(), program, action, str(jobs)]
+        command = [str(self._python) if program.endswith(".py") else "node", program, action, str(jobs)]
         done = subprocess.run(
             command,
             env=os.environ | environment,
@@ -96,7 +96,3 @@ class Installed:
         if done.returncode:
             raise RuntimeError(f"{peer.name}: {action} failed: {done.stderr or done.stdout}")
         return float(done.stdout.split()[-1]) if action != "install" else 0.0
-
-    def _node(self) -> str:
-        (program,) = self._folder.glob("node_modules/node-linux-*/bin/node")
-        return str(program)
