@@ -9,7 +9,6 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import aclosing
-from typing import TypeVar
 
 import uvloop
 
@@ -35,8 +34,6 @@ GROUPS = {1: 300, 10: 200, 100: 60, 256: 30}
 """How many groups of each size are committed."""
 WINDOW = 1024
 RETENTION_S = 86_400
-
-T = TypeVar("T")
 
 
 def main() -> None:
@@ -81,7 +78,7 @@ def decide_group(arrivals: list[Arrival]) -> list[Verdict | None]:
     return [decide_entry(group, each, WINDOW) for each in arrivals]
 
 
-def each_us(work: Callable[[T], object], items: Iterable[T]) -> float:
+def each_us[T](work: Callable[[T], object], items: Iterable[T]) -> float:
     """The best time of `work` on one item, in microseconds."""
     found = list(items)
     best_s = float("inf")

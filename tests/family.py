@@ -82,7 +82,7 @@ def stat_of(pid: int) -> list[str]:
     """Return the /proc stat fields after the process name, or nothing if the process is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 

@@ -4,10 +4,11 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from uuid import UUID, uuid4
 
 import psycopg
+from msgspec import Struct
 
 from fleet import as_owner, kept_session, local_operator
 from outgoing import new_destination
@@ -17,11 +18,11 @@ from postseal.database.transaction import Connection, in_transaction
 from postseal.delivery import destinations
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, Settlement, claim, settle
 from postseal.delivery.store import DeliveryRow, finish_appending, insert_deliveries, lock_destinations
-from postseal.registry.operation import In, Operation, Out
+from postseal.registry.fields import Request
+from postseal.registry.operation import Operation
 from postseal.rules.delivery import Code, Verdict
 
-T = TypeVar("T")
-Work = Callable[[Connection], Awaitable[T]]
+type Work[T] = Callable[[Connection], Awaitable[T]]
 URL = "https://receiver.example/hook"
 TABLES = (
     "attempts",
@@ -43,12 +44,12 @@ TABLES = (
 )
 
 
-def transact(access: Access, work: Work[T], part: Part = Part.DELIVERY) -> T:
+def transact[T](access: Access, work: Work[T], part: Part = Part.DELIVERY) -> T:
     """The result of one transaction on a connection of the part's role."""
     return asyncio.run(transact_in_loop(access, work, part))
 
 
-async def transact_in_loop(access: Access, work: Work[T], part: Part = Part.DELIVERY) -> T:
+async def transact_in_loop[T](access: Access, work: Work[T], part: Part = Part.DELIVERY) -> T:
     """Async version of `transact`."""
     async with kept_session(access, access.of(part)) as connection:
         return await in_transaction(connection, work)
@@ -254,7 +255,9 @@ def login_of_application(access: Access, name: str, password: str) -> str:
     return psycopg.conninfo.make_conninfo(access.owner, user=name, password=password, passfile="/dev/null")
 
 
-def run_operation(access: Access, operation: Operation[In, Out], request: In, tenant: str | None = "acme") -> Out:
+def run_operation[In: Request, Out: Struct | None](
+    access: Access, operation: Operation[In, Out], request: In, tenant: str | None = "acme"
+) -> Out:
     """Run an operation as a local operator."""
 
     async def run() -> Out:

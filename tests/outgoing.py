@@ -37,7 +37,7 @@ class Destination:
     project: str = PROJECT
     tenant: str = TENANT
 
-    def rows(self) -> list["Kept"]:
+    def rows(self) -> list[Kept]:
         """Return the destination's deliveries in order."""
         query = (
             "SELECT d.sequence, d.delivery, d.event_id, d.idempotency_key, d.event_identity, d.keyid, p.payload,"

@@ -13,13 +13,11 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 
 from postseal.database.postmaster import find_binaries
-
-T = TypeVar("T")
 
 ROOT = Path(__file__).parents[2]
 LOGS = ROOT / "build/ha"
@@ -84,7 +82,7 @@ def call(url: str, document: object = None, method: str | None = None) -> bytes:
         return response.read()
 
 
-def wait_for(subject: str, find: Callable[[], T | None]) -> T:
+def wait_for[T](subject: str, find: Callable[[], T | None]) -> T:
     """Return the first true result of `find`, ignoring connection errors. Raises RuntimeError after WAIT_S."""
     deadline_s = time.monotonic() + WAIT_S
     while time.monotonic() < deadline_s:
@@ -108,7 +106,7 @@ class Node:
         return f"http://{self.address}:8008"
 
     @property
-    def peers(self) -> list["Node"]:
+    def peers(self) -> list[Node]:
         """The other nodes."""
         return [node for node in NODES if node != self]
 

@@ -38,7 +38,7 @@ def is_valid(key, message, signature):
     """Check a base64 Ed25519 signature."""
     try:
         key.verify(message, base64.b64decode(signature, validate=True))
-    except (ValueError, BadSignatureError):
+    except ValueError, BadSignatureError:
         return False
     return True
 
@@ -47,7 +47,7 @@ def verify_v1(secret, headers, body):
     """`secret` is `whsec_…`. The library also checks the timestamp."""
     try:
         Webhook(secret).verify(body, headers, json_parse=False)
-    except (WebhookVerificationError, ValueError):
+    except WebhookVerificationError, ValueError:
         raise Refused("no valid v1 signature") from None
 
 
@@ -74,7 +74,7 @@ def read_keys(file):
         found = json.load(opened)
     try:
         return {key["kid"]: VerifyKey(base64.urlsafe_b64decode(key["x"] + "=")) for key in found["keys"]}
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         raise ValueError(f"{file} is not a JWK Set of Ed25519 keys") from None
 
 
@@ -93,7 +93,7 @@ def open_envelope(body, keys):
         if not is_valid(key, signed, signature["sig"]):
             raise Refused("no key of the tenant signed this envelope")
         return json.loads(payload)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise Refused("malformed envelope") from None
 
 

@@ -98,7 +98,7 @@ class _Requests:
                 scope.reschedule(0)
 
 
-def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> "Client":  # noqa: C901 - a class
+def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> Client:  # noqa: C901 - a class
     from nats.aio.client import Client  # noqa: PLC0415
 
     requests = _Requests()
@@ -120,7 +120,7 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
                 transport.get_protocol()._over_ssl = transport.get_extra_info("sslcontext") is not None  # noqa: SLF001
             return super()._connect_command()
 
-        async def request(self, subject: str, *arguments: Any, **options: Any) -> "Msg":
+        async def request(self, subject: str, *arguments: Any, **options: Any) -> Msg:
             try:
                 async with requests.watch(subject):
                     return await super().request(subject, *arguments, **options)
@@ -161,7 +161,7 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
     return GuardedClient()
 
 
-async def connect(url: str, *, max_message_bytes: int | None = None, tls: ssl.SSLContext | None = None) -> "Client":
+async def connect(url: str, *, max_message_bytes: int | None = None, tls: ssl.SSLContext | None = None) -> Client:
     """Open a connection that never reconnects, so it buffers nothing during an outage.
 
     `url` can list several servers. They are tried in random order, so that a faulty server is not chosen every time.
@@ -194,7 +194,7 @@ async def connect(url: str, *, max_message_bytes: int | None = None, tls: ssl.SS
                 reconnect_time_wait=0,
             )
             winner.set_result(client)  # This raises if another address was faster or the caller has given up.
-        except (Exception, asyncio.CancelledError):  # noqa: BLE001 - `on_error` has the cause
+        except Exception, asyncio.CancelledError:  # noqa: BLE001 - `on_error` has the cause
             await asyncio.shield(close(client))
 
     async def try_server(parts: SplitResult, delay_s: float) -> None:
@@ -267,7 +267,7 @@ def describe(error: Exception) -> str:
     return f"the connection failed ({detail}): check nats_url and the broker"
 
 
-async def close(client: "Client") -> None:
+async def close(client: Client) -> None:
     """Close a connection in any state, within CLOSE_TIMEOUT_S."""
     with suppress(Exception):
         async with asyncio.timeout(CLOSE_TIMEOUT_S):

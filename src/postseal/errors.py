@@ -132,7 +132,7 @@ class Refusal(Struct, frozen=True, gc=False):
     is_excess: bool = False
     """For metrics. Whether a limit on callers caused `unavailable`, and not a fault of the service."""
 
-    def with_cause(self, error: Exception) -> "Refusal":
+    def with_cause(self, error: Exception) -> Refusal:
         """Add the cause of `unavailable`. Only a limit raises Refused with that reason."""
         if isinstance(error, Unavailable):
             return replace(self, why=error.for_log or str(error), is_excess=error.is_excess, is_fenced=error.is_fenced)

@@ -15,14 +15,13 @@ from collections.abc import Awaitable, Callable, Generator, Hashable
 from contextlib import contextmanager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
 from postseal.errors import Unavailable
 
-T = TypeVar("T")
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 MAX_KEYS = 100_000
@@ -212,7 +211,7 @@ def share_of(tenant: str) -> LoopShare:
 
 
 @types.coroutine
-def metered(work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generator[Any, None, T]:
+def metered[T](work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generator[Any, None, T]:
     """Await `work`, and charge each of its steps to its tenant."""
     steps, share = work.__await__(), None
     thrown: list[BaseException] = []
@@ -409,10 +408,6 @@ def parse_address(text: str) -> IpAddress | None:
     return (address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else address
 
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
-
-
 @dataclass(slots=True)
 class Lookups:
     """Cache statistics."""
@@ -421,7 +416,7 @@ class Lookups:
     misses: int = 0
 
 
-class Cache(Generic[K, V]):
+class Cache[K: Hashable, V]:
     """Holds up to `entries` values for `ttl_s` seconds each, and evicts the oldest first.
 
     If a caller chooses the size of the values, give each a `weight`: the number of entries that it counts as.

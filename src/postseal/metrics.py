@@ -12,7 +12,7 @@ from functools import partial
 from importlib.metadata import version
 from itertools import product
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from prometheus_client import (
     CollectorRegistry,
@@ -33,8 +33,6 @@ FOLDER_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 ENTRIES = (0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512)
 SECONDS = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10)
 
-K = TypeVar("K", bound=str)
-M = TypeVar("M", Counter, Gauge)
 Aggregation = Literal["livesum", "livemax", "livemin", "livemostrecent"]
 
 
@@ -202,7 +200,7 @@ class Metrics:
         return Gauge(f"postseal_{name}", meaning, labels, registry=self.registry, multiprocess_mode=mode)
 
 
-def _series(metric: M, label_values: Iterable[K]) -> dict[K, M]:
+def _series[M: (Counter, Gauge), K: str](metric: M, label_values: Iterable[K]) -> dict[K, M]:
     return {value: metric.labels(value) for value in label_values}
 
 

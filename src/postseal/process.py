@@ -16,13 +16,11 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
 from postseal.stdio import exit_after_signal, is_ctrl_c
-
-T = TypeVar("T")
 
 FORCED_EXIT_CODE = 128 + signal.SIGTERM
 """Exit code of a shutdown that timed out or was forced by a second signal."""
@@ -171,7 +169,7 @@ def handling_signals(on_signal: Callable[[int], None]) -> Generator[None]:
             _signals.pending = _signals.queued.pop()
 
 
-def run_until_signal(flow: Coroutine[Any, Any, T], run: Callable[[Coroutine[Any, Any, T]], T] = asyncio.run) -> T:
+def run_until_signal[T](flow: Coroutine[Any, Any, T], run: Callable[[Coroutine[Any, Any, T]], T] = asyncio.run) -> T:
     """Run `flow` in a new event loop and return its result. A signal cancels it and raises SystemExit."""
     received: list[int] = []
 

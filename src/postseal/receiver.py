@@ -117,7 +117,7 @@ def parse_key_set(raw: bytes) -> dict[str, bytes]:
         keys = [from_base64url(jwk.x) for jwk in jwks if (jwk.kty, jwk.crv) == ("OKP", "Ed25519")]
         for key in keys:
             ed25519.check_public_key(key)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise KeysUnreadable("The key set is not a valid JWK Set of Ed25519 keys.") from None
     return {ed25519.thumbprint(key): key for key in keys}
 

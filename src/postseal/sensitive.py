@@ -7,10 +7,7 @@ from collections.abc import Callable, Iterator
 from functools import wraps
 from traceback import walk_stack
 from types import FrameType, FunctionType, TracebackType
-from typing import Final, ParamSpec, TypeVar, cast
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Final, cast
 
 # Credentials, codes, webhook secrets, private keys and passwords. The captured prefix of a match is not masked.
 SENSITIVE = (
@@ -29,7 +26,7 @@ def mask_secrets(text: str) -> str:
     return re.sub(SENSITIVE, r"\1\2\3\4***", text)
 
 
-def hides_locals(function: Callable[P, T]) -> Callable[P, T]:
+def hides_locals[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Apply `hide_locals` to the exceptions of a plain function. Use this on each public path to a secret."""
 
     @wraps(function)
@@ -58,7 +55,7 @@ def hide_locals(error: BaseException, handled: BaseException | None = None) -> N
             try:
                 on_signal = on_signal or list_signal_handlers()
                 entry = _replace_frames(each.__traceback__, on_signal)
-            except (RecursionError, MemoryError):  # The error matters more than its traceback.
+            except RecursionError, MemoryError:  # The error matters more than its traceback.
                 entry = None
             BaseException.with_traceback(each, entry)  # The class may be frozen.
             waiting += [each.__cause__, each.__context__]

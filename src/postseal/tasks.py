@@ -7,14 +7,11 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 import structlog
 
 from postseal.errors import TaskCrashed
 from postseal.logs import cause_of, logging_errors
-
-T = TypeVar("T")
 
 FROZEN_S = 1.0
 FROZEN = "the postseal process was frozen or overloaded"
@@ -42,14 +39,14 @@ def containing_cancellation() -> Generator[None]:
         raise RuntimeError("the component has awaited a cancelled task").with_traceback(error.__traceback__) from None
 
 
-def start_shared(work: Coroutine[object, object, T]) -> asyncio.Task[T]:
+def start_shared[T](work: Coroutine[object, object, T]) -> asyncio.Task[T]:
     """Start a task that may outlive its callers. If it fails and no caller awaits it, asyncio logs no traceback."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
 
 
-class SharedTask(Generic[T]):
+class SharedTask[T]:
     """Runs `work` once for all concurrent callers. A caller that is cancelled does not cancel it.
 
     With a plain lock instead, each cancelled caller would make the next one start again, so the work might never end.

@@ -5,14 +5,11 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
-from typing import TypeVar
 
 from postseal.errors import Unavailable
 
-T = TypeVar("T")
 
-
-def run_in_thread(work: Callable[[], T], *, daemon: bool = True) -> asyncio.Future[T]:
+def run_in_thread[T](work: Callable[[], T], *, daemon: bool = True) -> asyncio.Future[T]:
     """Start `work` in a new thread, or raise Unavailable.
 
     Long requests would exhaust asyncio's executor and delay the exit.

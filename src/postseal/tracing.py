@@ -36,11 +36,11 @@ Attribute = str | int | Sequence[str] | None
 _SAMPLED_TRACEPARENT: Final = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-[0-9a-f][13579bdf]")
 _NO_TRACES: Final = "No traces are exported"  # The documentation says to search the log for this text.
 _NO_SPAN: Final = nullcontext()
-_providers: Final[list["TracerProvider"]] = []  # One for each open `enabled` block. The last one is in use.
+_providers: Final[list[TracerProvider]] = []  # One for each open `enabled` block. The last one is in use.
 
 
 @contextmanager
-def enabled(service_name: str = "postseal", *, provider: "TracerProvider | None" = None) -> Generator[None]:
+def enabled(service_name: str = "postseal", *, provider: TracerProvider | None = None) -> Generator[None]:
     """Record spans in all threads during the block, with the application's `provider` or as the OTEL_ variables say.
 
     Without a provider or an OTLP endpoint, tracing stays off. An unusable configuration causes only a warning.
@@ -54,7 +54,7 @@ def enabled(service_name: str = "postseal", *, provider: "TracerProvider | None"
         yield
 
 
-def _provider_from_environment(service_name: str) -> "TracerProvider | None":
+def _provider_from_environment(service_name: str) -> TracerProvider | None:
     is_disabled = os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true"
     if is_disabled or not _otlp_variable("ENDPOINT") or "otlp" not in (os.getenv("OTEL_TRACES_EXPORTER") or "otlp"):
         return None
@@ -82,7 +82,7 @@ def _provider_from_environment(service_name: str) -> "TracerProvider | None":
     return provider
 
 
-def _create_session() -> "Session | None":
+def _create_session() -> Session | None:
     """Return a session that verifies certificates like our other clients. None lets the exporter create its own."""
     from requests import Response, Session, adapters
     from urllib3.util import create_urllib3_context
@@ -149,7 +149,7 @@ def _otlp_variable(name: str) -> str:
     return os.environ.get(f"OTEL_EXPORTER_OTLP_TRACES_{name}") or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}", "")
 
 
-def _flush(provider: "TracerProvider") -> None:
+def _flush(provider: TracerProvider) -> None:
     """Shut the provider down in a thread, because the SDK waits up to 30 seconds for an unresponsive collector."""
     thread = threading.Thread(target=provider.shutdown, name="postseal", daemon=True)
     thread.start()
@@ -174,7 +174,7 @@ def span(
 
 @contextmanager
 def _recording(
-    provider: "TracerProvider", name: str, kind: Kind, parents: Sequence[str | None], started_ns: int | None
+    provider: TracerProvider, name: str, kind: Kind, parents: Sequence[str | None], started_ns: int | None
 ) -> Generator[None]:
     from opentelemetry import trace
     from opentelemetry.context import Context
@@ -203,7 +203,7 @@ def _recording(
             raise
 
 
-def _parse(traceparent: str | None) -> "SpanContext | None":
+def _parse(traceparent: str | None) -> SpanContext | None:
     from opentelemetry.trace import SpanContext, TraceFlags
 
     if found := _SAMPLED_TRACEPARENT.fullmatch(traceparent or ""):

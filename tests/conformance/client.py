@@ -122,7 +122,7 @@ class Answer:
     sent: bytes
 
     @classmethod
-    def parsed(cls, received: bytes, sent: bytes) -> "Answer":
+    def parsed(cls, received: bytes, sent: bytes) -> Answer:
         """Parse a response that ends when the connection closes."""
         top, _, raw = received.partition(b"\r\n\r\n")
         status, *fields = top.decode().split("\r\n")

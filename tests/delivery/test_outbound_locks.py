@@ -47,7 +47,7 @@ class Crowd:
         try:
             for _ in range(rounds):
                 await act(connection)
-        except (psycopg.errors.LockNotAvailable, psycopg.errors.QueryCanceled):
+        except psycopg.errors.LockNotAvailable, psycopg.errors.QueryCanceled:
             pass  # The machine is slow. PostgreSQL reports a deadlock before either timeout.
         finally:
             await connection.close()

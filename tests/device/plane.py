@@ -16,7 +16,7 @@ from contextlib import (
 )
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -47,7 +47,6 @@ from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire.payload import NO_KINDS
 
-T = TypeVar("T")
 Opened = Callable[..., Device]
 """Opens a home, with the options of a Device."""
 NewThreads = Callable[[], list[threading.Thread]]
@@ -116,7 +115,7 @@ def run_program(home: Path, code: str, exit_code: int = 0, **options: Any) -> st
 
 
 @contextmanager
-def in_thread(server: AbstractAsyncContextManager[T]) -> Generator[T]:
+def in_thread[T](server: AbstractAsyncContextManager[T]) -> Generator[T]:
     """Enter `server` in the event loop of another thread."""
     with (
         start_blocking_portal(backend_options={"use_uvloop": True}) as portal,
@@ -153,7 +152,7 @@ class Plane:
     tenant: str = "acme"
     pools: Pools | None = field(default=None, repr=False)
 
-    def with_tenant(self, *projects: str, signs: bool = True) -> "Plane":
+    def with_tenant(self, *projects: str, signs: bool = True) -> Plane:
         """Return a copy with a new tenant that has these projects."""
         tenant = f"tenant-{uuid4()}"
         with as_owner(self.access) as owner:
@@ -169,7 +168,7 @@ class Plane:
         """Create a signing key for the tenant."""
         signing_key(self.access, self.signing, self.tenant)
 
-    def _run(self, part: Part, work: Callable[[Database], Awaitable[T]]) -> T:
+    def _run[T](self, part: Part, work: Callable[[Database], Awaitable[T]]) -> T:
         if self.pools:
             return self.pools.portal.call(work, self.pools.by_part[part])
 
@@ -179,7 +178,7 @@ class Plane:
 
         return asyncio.run(run())
 
-    def operate(self, operation: Callable[[Operator, Any], Awaitable[T]], request: Request) -> T:
+    def operate[T](self, operation: Callable[[Operator, Any], Awaitable[T]], request: Request) -> T:
         """Run an operation on the tenant."""
         return self._run(Part.ADMIN, lambda database: operation(local_operator(database, self.tenant), request))
 

@@ -10,7 +10,7 @@ import json
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import httptools
 import jsonschema_rs
@@ -39,8 +39,6 @@ from postseal.wire.payload import (
     payload_schema,
     validate_event,
 )
-
-T = TypeVar("T")
 
 MAX_DETAIL_CHARACTERS = 120
 NAMES = set(re.findall(r'"([A-Za-z]+)"', payload_schema(KINDS).decode())) | {"code", "publicKey", "proof"}
@@ -235,7 +233,7 @@ HARNESSES: dict[str, Callable[[bytes], None]] = {
 }
 
 
-def attempt(read: Callable[[], T], reason: Reason) -> T | None:
+def attempt[T](read: Callable[[], T], reason: Reason) -> T | None:
     """Return the result of `read`, or None if it rejects with `reason` without quoting input."""
     try:
         return read()

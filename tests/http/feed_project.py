@@ -24,7 +24,7 @@ class Project:
     operator: str
 
     @classmethod
-    def create(cls, site: Site) -> "Project":
+    def create(cls, site: Site) -> Project:
         """Enrol the devices and issue the credentials."""
         tenant = uuid4().hex
         devices = [enrol(site.access, name, tenant=tenant) for name in "ab"]

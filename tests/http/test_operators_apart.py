@@ -141,7 +141,7 @@ class Tables:
     rows: list[Row]
 
     @classmethod
-    def read(cls, site: Site) -> "Tables":
+    def read(cls, site: Site) -> Tables:
         """Read the current rows."""
         with as_owner(site.access) as owner:
             return cls(

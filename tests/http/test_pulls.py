@@ -267,9 +267,9 @@ def test_waiting_claims_make_room_for_other_requests_and_do_not_delay_a_stop(
         with signing_site(access, folder) as site, capture_logs() as logged:
             pullers = [new_puller(new_publisher(site, folder)) for _ in range(2)]
             waiting = [clients.enter_context(site.client()) for _ in pullers]
-            for count, (puller, client) in enumerate(zip(pullers, waiting, strict=True), 1):
+            for number, (puller, client) in enumerate(zip(pullers, waiting, strict=True), 1):
                 client.send(puller.request(CLAIM, {"wait": 30}))
-                until(lambda count=count: len(lookups) == 2 * count)
+                until(lambda number=number: len(lookups) == 2 * number)
             assert site.ask(request("GET", "/healthz")).status == 200
         assert (waiting[1].answer().document["items"], len(lookups)) == ([], 4)
     assert "connections_exhausted" in [line["event"] for line in logged]

@@ -53,7 +53,7 @@ class Cells:
         query = "SELECT tenant FROM tenants WHERE tenant = 'acme' EXCEPT SELECT tenant FROM fences"
         return [cell for cell in (self.source, self.target) if execute(cell, query)]
 
-    def reverse(self) -> "Cells":
+    def reverse(self) -> Cells:
         """Return the way back."""
         return replace(self, source=self.target, target=self.source)
 

@@ -49,7 +49,7 @@ class Applicant:
     device: str = "d1"
     seed: bytes = field(default_factory=ed25519.generate)
 
-    def with_new_key(self) -> "Applicant":
+    def with_new_key(self) -> Applicant:
         """Return the same device with another key."""
         return Applicant(self.operator, self.access, self.device)
 

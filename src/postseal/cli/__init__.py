@@ -143,7 +143,7 @@ def _reset_inherited_state() -> None:
         stdio.normalise()
 
 
-def _repeat_lost_signal(lost: "sys.UnraisableHookArgs") -> None:
+def _repeat_lost_signal(lost: sys.UnraisableHookArgs) -> None:
     """Send a signal again if Python has discarded its exception, as it does in finalisers and in parts of an import."""
     match lost.exc_value:
         case KeyboardInterrupt():

@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from inspect import Signature, signature
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 import psycopg
 import structlog
@@ -31,7 +31,6 @@ from postseal.wire.envelope import KEYID
 DATABASE_VARIABLES = ("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR")
 FULL_DISK_BYTES = 32 << 20  # Two WAL segments. PostgreSQL deletes a segment that it could not complete.
 
-T = TypeVar("T")
 TenantName = Annotated[str, Argument(metavar="TENANT", help="The tenant.", show_default=False)]
 ProjectName = Annotated[str, Argument(metavar="PROJECT", help="The project.", show_default=False)]
 
@@ -79,7 +78,7 @@ class Session:
         ):
             try:
                 yield access
-            except (psycopg.OperationalError, Unavailable):
+            except psycopg.OperationalError, Unavailable:
                 if self.settings.database_url is None:
                     _warn_of_full_disk(home)
                 raise
@@ -92,7 +91,7 @@ class Session:
         """Return an unopened pool of one connection as the role `part`."""
         return Database(access.of(part), prepare=self.settings.prepared_statements, size=1)
 
-    def run(self, part: Part, flow: Callable[[Database], Awaitable[T]]) -> T:
+    def run[T](self, part: Part, flow: Callable[[Database], Awaitable[T]]) -> T:
         """Run `flow` with a pool that connects as the role `part`."""
 
         async def flow_on(access: Access) -> T:

@@ -86,7 +86,7 @@ def _new_key_file(path: Path, seed: bytes, if_unknown: str) -> Generator[None]:
         raise AdminError(Reason.CONFLICT, f"{path} already exists. Choose another file.") from None
     try:
         yield
-    except (Refused, TenantFenced):
+    except Refused, TenantFenced:
         path.unlink()
         raise
     except Unavailable as error:

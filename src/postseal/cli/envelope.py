@@ -81,7 +81,7 @@ def open_envelope(
 def _parse_data(data: str) -> dict[str, Any]:
     try:
         return parse_object(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise AdminError(Reason.REQUEST_INVALID, "--data must be one JSON object without repeated members") from None
 
 

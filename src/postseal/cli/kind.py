@@ -24,7 +24,7 @@ def infer(
         raise AdminError(Reason.REQUEST_INVALID, "--kind needs a lower-case name with a dot, such as acme.reading")
     try:
         request = Examples([parse_object(each) for each in examples], kind)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         problem = 'expected a JSON object without repeated members, such as {"celsius": 21.5}'
         raise AdminError(Reason.REQUEST_INVALID, problem) from None
     for line in format_schema({"schema": request.infer()}):

@@ -87,7 +87,7 @@ class Usage:
     required: set[str]
 
     @classmethod
-    def of(cls, operation: AnyOperation) -> "Usage":
+    def of(cls, operation: AnyOperation) -> Usage:
         """Parse `operation.command`."""
         by_metavar = {_metavar(field): field for field in (TENANT, *operation.fields.values())}
         usage = cls(operation, {}, {}, {}, set())

@@ -90,7 +90,7 @@ def can_print(wait_s: float = 0, stream: TextIO | None = None) -> bool:
     """Whether `stream`, by default stdout, accepts a few lines without blocking. Waits up to `wait_s` for room."""
     try:
         return bool(select.select([], [stream or sys.stdout], [], wait_s)[1])
-    except (OSError, TypeError):  # The stream has no descriptor, or is None.
+    except OSError, TypeError:  # The stream has no descriptor, or is None.
         return True
 
 

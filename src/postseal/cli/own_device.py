@@ -22,7 +22,7 @@ from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redi
 from datetime import UTC, datetime
 from functools import cache, partial
 from importlib import import_module
-from typing import Any, NoReturn, TextIO, TypeVar, cast
+from typing import Any, NoReturn, TextIO, cast
 
 from postseal import tracing
 from postseal.cli import ON_DEVICE, REPEATED_OPTION, exec_handler
@@ -75,8 +75,6 @@ MAX_LISTED_CHARACTERS = 100  # Of an event's data in a table.
 FOR_OPERATORS = {"status": "device show", "outbox list": "rejected-event list"}
 # Matches the name of a quoted command. A single word, such as `sync`, only mentions the command.
 ADVISED_COMMAND = rf"`(postseal device |(?=[\w-]+ ))(outbox \w+|{'|'.join(ON_DEVICE)})(?=[ `])"
-
-D = TypeVar("D", bound=Device)
 
 
 def _configure_log(args: Namespace) -> None:
@@ -399,7 +397,7 @@ def _parse_event(text: str, place: str) -> Any:
         data: Any = json.loads(text, object_pairs_hook=require_unique)
     except RepeatedMember:
         raise EventInvalid(f"an event's data repeats a member{place}: give each member once") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         data = None
     if type(data) is not dict:
         raise EventInvalid(f"an event's data must be one JSON object{place}")
@@ -427,7 +425,7 @@ def _send(args: Namespace) -> None:
         _print_sent(args, sent)
 
 
-def _open_or_report(home: Home, open_device: Callable[[], D]) -> D:
+def _open_or_report[D: Device](home: Home, open_device: Callable[[], D]) -> D:
     """Open the device. If a full or read-only disk prevents that, tell the service.
 
     Other errors may concern only this process, such as a wrong user or release, while the application works.

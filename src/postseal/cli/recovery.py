@@ -247,7 +247,7 @@ def verify_database(
 
 
 @contextmanager
-def _progress_bar() -> Generator["Progress"]:
+def _progress_bar() -> Generator[Progress]:
     from rich import progress
     from rich.console import Console
 
@@ -258,11 +258,11 @@ def _progress_bar() -> Generator["Progress"]:
         yield lambda check, done, total: bar.update(task, description=check, completed=done, total=total)
 
 
-def _findings(report: "Report") -> dict[str, Any]:
+def _findings(report: Report) -> dict[str, Any]:
     return {"holds": report.holds, "counts": report.counts, "violations": list(map(record, report.violations))}
 
 
-def _print_report(report: "Report") -> None:
+def _print_report(report: Report) -> None:
     for violation in report.violations:
         echo(str(violation))
     for invariant, count in (report.counts - Counter(each.invariant for each in report.violations)).items():
@@ -284,7 +284,7 @@ def _parse_time(text: str) -> datetime:
         parse_time(text)  # This call refuses a Unix time.
         time = datetime.fromisoformat(text)
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise BadParameter("write a time like 2026-12-31T23:59:59Z") from None
 
 
@@ -466,7 +466,7 @@ def _check_passwords(access: Access) -> None:
                 pass
     except PasswordRefused as error:
         say(f"warning: with the passwords in {access.passfile}, the service {error}")
-    except (StartupError, psycopg.Error):
+    except StartupError, psycopg.Error:
         pass
 
 

@@ -188,7 +188,7 @@ def sweep(
         raise BadParameter("Use --once or --dry-run, not both.")
     settings = session.settings
 
-    async def preview(database: Database) -> list["Expired"]:
+    async def preview(database: Database) -> list[Expired]:
         explain = partial(explain_suspension, grace_hours=settings.sweep_grace_hours)
         if suspension := await database.transact(explain, tenant=None):
             say(suspension)
@@ -230,7 +230,7 @@ def sweep(
     _log.info("stopped")
 
 
-def _print_expired(session: Session, tenants: list["Expired"]) -> None:
+def _print_expired(session: Session, tenants: list[Expired]) -> None:
     rows, deleted = list(map(record, tenants)), sum(each.deletable for each in tenants)
     if paused := ", ".join(each.tenant for each in tenants if each.paused):
         say(f"the sweep skips {paused}: repeat the unfinished `postseal tenant move` or `postseal tenant delete`")

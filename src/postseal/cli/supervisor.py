@@ -19,7 +19,7 @@ from asyncio.subprocess import PIPE, Process
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 import structlog
@@ -66,7 +66,6 @@ MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporar
 METRICS_BYTES = 1 << 19  # The room for one child's metrics files.
 CHILD_PROGRAM = "from postseal.cli import child_main; child_main()"
 
-T = TypeVar("T")
 
 _log = structlog.get_logger()
 
@@ -214,7 +213,7 @@ class Supervisor:
                 await asyncio.gather(*watchers, return_exceptions=True)  # A watcher may be starting a child.
                 await asyncio.gather(*(child.wait() for child in self._children.values()))
 
-    async def _gather(self, calls: Iterable[Awaitable[T]]) -> list[T]:
+    async def _gather[T](self, calls: Iterable[Awaitable[T]]) -> list[T]:
         """After an error, stop, and let the other calls end before raising. Cancelling a start can hang asyncio."""
         tasks = [asyncio.ensure_future(call) for call in calls]
         try:

@@ -146,7 +146,7 @@ def _reporting_pause(message: str) -> Generator[None]:
     try:
         with explaining_interruption(lambda: say(message)):
             yield
-    except (Unavailable, ServerSilent):
+    except Unavailable, ServerSilent:
         say(message)
         raise
     except psycopg.Error as error:

@@ -21,7 +21,6 @@ from postseal.registry.operation import (
     DEFAULT_LIMIT,
     AnyOperation,
     Document,
-    In,
     Repeated,
     Table,
     View,
@@ -86,7 +85,7 @@ def _parse_number(text: str) -> int | str:
 def _parse_json(text: str) -> Any:
     try:
         return decode_json(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError('expected JSON, such as {"job": 5}') from None
 
 
@@ -99,7 +98,7 @@ _PARSERS: Final[dict[str, Callable[[str], Any]]] = {
 }
 
 
-def read_request(request_type: type[In], texts: Mapping[str, str]) -> In:
+def read_request[In: Request](request_type: type[In], texts: Mapping[str, str]) -> In:
     """Build a request from the values of a form or a query. An empty value is no value. Raises `request_invalid`."""
     values: dict[str, Any] = {}
     for name, field in _fields_of(request_type).items():

@@ -5,7 +5,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Annotated, Any, Final, LiteralString, TypeVar, cast
+from typing import Annotated, Any, Final, LiteralString, cast
 from urllib.parse import urlencode, urlsplit
 
 from msgspec import Meta, Struct, structs
@@ -17,7 +17,7 @@ from postseal.errors import Reason, Refused
 from postseal.http.responses import status_of
 from postseal.registry.audit import EventQuery
 from postseal.registry.fields import Request
-from postseal.registry.operation import AnyOperation, In, Operation, Operator, Out, Row, load_operations
+from postseal.registry.operation import AnyOperation, Operation, Operator, load_operations
 from postseal.service.compose import Service
 
 NONE: Final = "-"
@@ -29,7 +29,6 @@ PAYLOAD_FIELDS: Final = {"data", "envelope", "value", "text", "event_id", "event
 HIDDEN: Final = "(hidden)"
 IDENTITY: Final = re.compile("[0-9a-f]{64}")
 
-T = TypeVar("T")
 NamePrefix = Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=63)]
 
 
@@ -117,7 +116,9 @@ class Visit:
         if self.lacks_tenant(operation):
             raise Refused(Reason.REQUEST_INVALID, "this page needs a tenant: choose a project first")
 
-    async def run(self, operation: Operation[In, Out], request: In, nonce: str = "") -> Out:
+    async def run[In: Request, Out: Struct | None](
+        self, operation: Operation[In, Out], request: In, nonce: str = ""
+    ) -> Out:
         """Run an operation and redact its result. Each statement of a read times out after two seconds."""
         self.require_tenant(operation)
         # A match would confirm a guess of the payload.
@@ -137,7 +138,7 @@ class Visit:
         result = await (self.operator.transact(read) if is_read else operation(self.operator, request, nonce))
         return self.redact(result)
 
-    async def fetch(
+    async def fetch[Row: Struct | str | float](
         self, row_type: type[Row], query: LiteralString, request: Request | None = None, /, **values: Any
     ) -> list[Row]:
         """Like `Operator.fetch` with the parameter `project`, but on indexes only, within two seconds, and redacted."""
@@ -148,7 +149,7 @@ class Visit:
 
         return self.redact(await self.operator.transact(read))
 
-    async def read_payloads(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+    async def read_payloads[T](self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run `work` as the ingest role, with the limits and the cost of `fetch`. The result is not redacted."""
 
         async def read(connection: Connection) -> T:
@@ -161,7 +162,7 @@ class Visit:
 
         return await self.service.reads.transact(read, tenant=self.operator.tenant, kind=work.__qualname__)
 
-    def redact(self, value: T, name: str = "") -> T:
+    def redact[T](self, value: T, name: str = "") -> T:
         """Remove payloads unless the session may read them. A URL keeps only its host, as it can contain a token."""
         if self.grant.may_read_payloads or value is None:
             return value

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
-from typing import Any, Concatenate, Final, ParamSpec, Self, SupportsFloat, TypedDict, TypeVar, Unpack
+from typing import Any, Concatenate, Final, Self, SupportsFloat, TypedDict, Unpack
 from uuid import UUID, uuid4
 from weakref import WeakValueDictionary
 
@@ -42,8 +42,6 @@ MAX_STARTING: Final = 32
 """How many asyncio calls may start a request at once. A thousand busy threads would starve each other."""
 STARTING_S: Final = 0.1  # A request that takes longer is waiting for the service, and no longer counts as starting.
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Data = Mapping[str, Any] | None
 # The transport of each running long poll, by the event that cancels its asyncio call. A cancellation closes it.
 _long_polls: Final = dict[threading.Event, Transport]()
@@ -342,7 +340,7 @@ class Commands:
         """Cancel a broadcast for all devices that have not handled it. A command in flight may still run."""
         self._request("POST", f"{_path_of_broadcast(broadcast)}/cancel", Struct)
 
-    def _post(
+    def _post[T](
         self,
         path: str,
         schema: type[T],
@@ -356,7 +354,7 @@ class Commands:
         require_type(str | None, "a string", idempotency_key=idempotency_key)
         try:
             document = members | {"data": dict(data or {})}
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ValueError(f"data must be a dict, not {type(data).__name__}.") from None
         if expires_in is not None:
             require_type(SupportsFloat, "a number of seconds", expires_in=expires_in)
@@ -386,7 +384,7 @@ class Commands:
             "POST", path, schema, document=Raw(body), headers={"Idempotency-Key": key}, if_unknown=advice
         )
 
-    def _request(self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
+    def _request[T](self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
         """Use an idle connection, so that a long poll does not delay other threads."""
         # There is no lock, because a forked child could inherit it in the locked state.
         try:
@@ -462,11 +460,11 @@ def _encode(document: object) -> bytes:
     return encode(document)
 
 
-def _in_thread(
+def _in_thread[**P, T](
     method: Callable[Concatenate[Commands, P], T],
-) -> Callable[Concatenate["AsyncCommands", P], Coroutine[Any, Any, T]]:
+) -> Callable[Concatenate[AsyncCommands, P], Coroutine[Any, Any, T]]:
     @wraps(method)
-    async def run(self: "AsyncCommands", /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run(self: AsyncCommands, /, *args: P.args, **kwargs: P.kwargs) -> T:
         cancelled = Latch()
 
         def work() -> T:

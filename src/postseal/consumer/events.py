@@ -88,11 +88,11 @@ class Verifier:
         try:
             envelope = unwrap(msgspec.json.encode(event.envelope))
             payload = decode_json(envelope.payload, CustomPayload)
-        except (Refused, ValueError):
+        except Refused, ValueError:
             raise invalid from None
         try:
             public_key = self._find_key(event.device, envelope.keyid)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise invalid from None
         signed = structs.replace(
             event,

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from dataclasses import replace
 from http import HTTPStatus
 from http.client import HTTPMessage
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -37,7 +37,6 @@ from postseal.errors import (
 from postseal.sensitive import hides_locals
 from postseal.wire.payload import ID
 
-T = TypeVar("T")
 MIN_SCALE: Final = 0.001
 QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run into a timeout.
 QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses shrink the page and the long poll.
@@ -151,7 +150,7 @@ class Transport:
         self._client.close()
 
     @hides_locals
-    def call(
+    def call[T](
         self,
         method: str,
         path: str,

@@ -244,7 +244,7 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
         raise StartupError(f"{home.data} is missing, although this directory has had a database. {advice}")
     try:
         major = int((home.data / "PG_VERSION").read_bytes()) if exists(home.data) else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise StartupError(f"{home.data} is not a PostgreSQL cluster. Mount its disk, or check --data-dir.") from None
     is_recovery = exists(home.data / "recovery.signal")
     if exists(home.data / "backup_label") and not (is_recovery or exists(home.data / "standby.signal")):

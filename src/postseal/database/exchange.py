@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any, Final, LiteralString, TypeAlias
+from typing import Any, Final, LiteralString
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -19,7 +19,7 @@ from psycopg.pq import ConnStatus, ExecStatus, Format
 from psycopg.pq.abc import PGconn, PGresult
 from psycopg.rows import TupleRow
 
-Connection: TypeAlias = psycopg.AsyncConnection[TupleRow]
+type Connection = psycopg.AsyncConnection[TupleRow]
 
 _prepared: WeakKeyDictionary[Connection, set[bytes]] = WeakKeyDictionary()
 """The names of the statements that `exchange` has prepared on each connection."""
@@ -46,7 +46,7 @@ class Statement:
         self.parameters = tuple(names)
         self.name = b"ps_" + sha256(self.sql).hexdigest()[:16].encode()
 
-    def __call__(self, **parameters: bytes | None) -> "Call":
+    def __call__(self, **parameters: bytes | None) -> Call:
         """Bind a packed value or NULL to each parameter."""
         return Call(self, parameters)
 

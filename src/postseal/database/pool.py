@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import cache
 from pathlib import Path
-from typing import Any, ClassVar, LiteralString, Self, TypeVar
+from typing import Any, ClassVar, LiteralString, Self
 from weakref import WeakValueDictionary
 
 import psycopg
@@ -39,7 +39,6 @@ from postseal.limits import FairSemaphore, current_caller, has_connection, meter
 from postseal.logs import Throttle
 from postseal.tasks import start_shared
 
-T = TypeVar("T")
 _Rows = dict[str, tuple[Any, ...]]
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
@@ -187,7 +186,7 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
     """Add our default timeouts to a connection string, and optionally log in as a service role. Raises StartupError."""
     try:
         parameters = {name: str(value) for name, value in conninfo_to_dict(base).items() if value is not None}
-    except (psycopg.Error, UnicodeError):
+    except psycopg.Error, UnicodeError:
         # libpq's message repeats the string, and with it the password.
         raise StartupError("the database URL cannot be read; write postgresql://user@host/name") from None
     # A missing escape or separator can move a password into another parameter, which error messages would then quote.
@@ -307,7 +306,7 @@ class _Pool(AsyncConnectionPool[Session]):
 class Database:
     """A connection pool. Enter it to open it. Every call is one transaction with a deadline."""
 
-    _open: ClassVar[dict["Database", asyncio.AbstractEventLoop]] = {}
+    _open: ClassVar[dict[Database, asyncio.AbstractEventLoop]] = {}
 
     def __init__(self, conninfo: str, *, prepare: bool, size: int = POOL_SIZE) -> None:
         self._shares = Shares(max(1, size // TENANT_SHARES), wait_s=POOL_WAIT_S, total=size)
@@ -351,7 +350,7 @@ class Database:
         await self._pool.close(CLOSE_WAIT_S)
 
     @classmethod
-    async def transact_in_open_pool(cls, conninfo: str, work: Callable[[Connection], Awaitable[T]]) -> T:
+    async def transact_in_open_pool[T](cls, conninfo: str, work: Callable[[Connection], Awaitable[T]]) -> T:
         """From another thread, run `work` in one of this process's pools for `conninfo`. Raises Unavailable."""
         for database, loop in cls._open.copy().items():
             if database._conninfo == conninfo and loop.is_running():  # noqa: SLF001 - the same class
@@ -380,7 +379,7 @@ class Database:
             timeouts=self._timeouts,
         )
 
-    async def transact(self, work: Callable[[Connection], Awaitable[T]], *, tenant: str | None, kind: str = "") -> T:
+    async def transact[T](self, work: Callable[[Connection], Awaitable[T]], *, tenant: str | None, kind: str = "") -> T:
         """Run `work` in a transaction and return its result once the commit is confirmed.
 
         The call counts against the share of `tenant`. Pass None only for the service's own work. Readiness counts
@@ -442,7 +441,7 @@ class Database:
         """Describe a kind of request that keeps failing, if there is one."""
         return next(filter(None, map(Failures.describe, self._failures.values())), None)
 
-    async def exchange(
+    async def exchange[T](
         self, work: Callable[[Connection], Coroutine[Any, Any, T]], *, tenant: str | None, kind: str = ""
     ) -> T:
         """Like `transact`, but `work` begins and commits the transaction and checks the fence itself."""

@@ -184,7 +184,7 @@ def _inspect_binaries(folder: Path) -> Binaries:
         output = subprocess.check_output(
             [folder / "postgres", "--version"], stderr=subprocess.DEVNULL, text=True, timeout=COMMAND_SECONDS
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         raise StartupError(f"{folder / 'postgres'} does not run on this machine. Set {FOLDER_VARIABLE}.") from None
     version = re.search(r"\(PostgreSQL\) (\d+)(\.\d+|\w*)", output)
     if version is None or int(version[1]) < OLDEST_MAJOR:
@@ -382,7 +382,7 @@ def recorded_pid(home: Home) -> int | None:
     """Return the process id in postmaster.pid, if any. It may be stale."""
     try:
         return int((home.data / "postmaster.pid").read_bytes().partition(b"\n")[0])
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 

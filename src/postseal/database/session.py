@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequ
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, Final, LiteralString, NamedTuple, Self, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, LiteralString, NamedTuple, Self
 from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
@@ -41,9 +41,8 @@ from postseal.logs import logging_errors
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
-S = TypeVar("S", bound="Session")
 
-Endpoint: TypeAlias = tuple[str, str, str]
+type Endpoint = tuple[str, str, str]
 """Host, port and IP address. An empty value is left to libpq."""
 
 
@@ -470,7 +469,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             await connection.close()
 
     @classmethod
-    def _open_sessions(cls) -> list["Session"]:
+    def _open_sessions(cls) -> list[Session]:
         sessions = cls._by_loop.get(asyncio.get_running_loop(), ())
         return [each for each in sessions if not (each.closed or is_discarded(each))]
 
@@ -552,7 +551,7 @@ def first_line(error: BaseException) -> str:
     return str(error).partition("\n")[0] or type(error).__name__
 
 
-async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
+async def _race[S: Session](attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
     """Return the first connection made. Each attempt starts when the previous one fails or has taken NEXT_HOST_S.
 
     Failed attempts are repeated while any host stays silent, because a standby may be promoted meanwhile.
@@ -576,7 +575,7 @@ async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
             task.cancel()
 
 
-async def _keep_trying(
+async def _keep_trying[S: Session](
     attempt: Callable[[], Awaitable[S]], winner: asyncio.Future[S], first_failure: asyncio.Future[Exception]
 ) -> None:
     while not winner.done():

@@ -12,7 +12,7 @@ import socket
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
-from typing import Any, Final, LiteralString, Self, TypeVar
+from typing import Any, Final, LiteralString, Self
 from weakref import WeakSet
 
 import psycopg
@@ -24,7 +24,6 @@ from postseal.database.exchange import Call, Connection, Result, Statement, exch
 from postseal.errors import TenantFenced, Unavailable
 from postseal.tasks import FROZEN, FROZEN_ADVICE, was_frozen_at
 
-T = TypeVar("T")
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
 LOCK_TIMEOUT: LiteralString = "2s"
@@ -274,7 +273,7 @@ def reporting_slow_commit() -> Generator[None]:
         timer.cancel()
 
 
-async def in_transaction(
+async def in_transaction[T](
     connection: Connection, work: Callable[[Connection], Awaitable[T]], tenant: str | None = None
 ) -> T:
     """Run `work` in a transaction and return its result once the commit is confirmed.
@@ -344,7 +343,7 @@ async def _roll_back(connection: Connection, error: BaseException) -> None:
         if is_usable and not is_discarded(connection):
             await exchange(connection, [ROLLBACK])
             return
-    except (psycopg.Error, OSError):
+    except psycopg.Error, OSError:
         pass  # the first error is the one to report
     await abort(connection)
 
@@ -355,7 +354,7 @@ async def abort(connection: Connection) -> None:
     await connection.close()
 
 
-async def within_deadline(connection: Connection, work: Coroutine[Any, Any, T], deadline_s: float) -> T:
+async def within_deadline[T](connection: Connection, work: Coroutine[Any, Any, T], deadline_s: float) -> T:
     """Await `work`, which uses `connection`. Raises Unavailable after `deadline_s` seconds.
 
     After a cancellation, `work` has CANCEL_GRACE_S to end, and `in_transaction` rolls back unless it has sent COMMIT.

@@ -302,7 +302,7 @@ class SentCommand(Result):
     sequence: int
 
     @classmethod
-    def of(cls, enqueued: Enqueued) -> "SentCommand":
+    def of(cls, enqueued: Enqueued) -> SentCommand:
         """Describe a delivery to a device."""
         return cls(str(enqueued.delivery), enqueued.destination, enqueued.sequence)
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Collection
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any, Literal, LiteralString, TypeVar
+from typing import Annotated, Any, Literal, LiteralString
 from uuid import UUID, uuid4
 
 import msgspec
@@ -47,13 +47,12 @@ ENQUEUE_REASONS = (
     Reason.SEQUENCE_CONFLICT,
 )
 
-R = TypeVar("R", bound=Result)
 DeliveryId = Annotated[Uuid, doc("The delivery's id.")]
 AttemptLimit = Annotated[int, Meta(ge=1, le=MAX_ATTEMPTS)]
 StateName = Literal["pending", "delivering", "delivered", "dead", "expired", "cancelled"]
 
 
-def narrow(result: Result, base: type[R]) -> R:
+def narrow[R: Result](result: Result, base: type[R]) -> R:
     """Drop the fields that `base` does not have."""
     return base(**{name: getattr(result, name) for name in base.__struct_fields__})
 
@@ -69,7 +68,7 @@ def parse_data(text: str) -> dict[str, Any]:
     """Parse a JSON object from the command line. Raises ValueError."""
     try:
         return parse_object(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError('expected a JSON object without repeated members, such as {"kind":"heartbeat",…}') from None
 
 

@@ -110,7 +110,7 @@ def is_key_usable(settings: Settings, fingerprint: bytes | None) -> bool:
             # The default folder is writable, because the embedded database runs in it.
             return not settings.deployment_key_file or (file.parent.is_dir() and os.access(file.parent, os.W_OK))
         load_deployment_key(file, make=False, fingerprint=fingerprint)
-    except (StartupError, OSError):
+    except StartupError, OSError:
         return False
     return True
 

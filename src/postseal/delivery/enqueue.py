@@ -283,7 +283,7 @@ class Outbox:
         names: Collection[tuple[str, str]],
         budget_s: float,
         lock_timeout: str = LOCK_TIMEOUT,
-    ) -> AsyncGenerator["_Batch"]:
+    ) -> AsyncGenerator[_Batch]:
         """Lock destinations and enqueue the broadcasts that wait for them. On exit, expire replaced deliveries."""
         locked = await lock_destinations(connection, tenant, names, lock_timeout)
         batch = _Batch(self, tenant, self.kinds, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])

@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from postseal.database.pool import POOL_WAIT_S
 from postseal.errors import Unavailable
@@ -22,18 +22,15 @@ MAX_GROUPS: Final = 2
 GATHER_S: Final = 0.002
 """After a group of several callers, a group that is not full waits this long for more."""
 
-Item = TypeVar("Item")
-Outcome = TypeVar("Outcome")
-
 
 @dataclass(slots=True)
-class _Submission(Generic[Item, Outcome]):
+class _Submission[Item, Outcome]:
     items: Sequence[Item]
     outcomes: asyncio.Future[Sequence[Outcome]]
     submitted_s: float = field(default_factory=time.monotonic)
 
 
-class Groups(Generic[Item, Outcome]):
+class Groups[Item, Outcome]:
     """Forms the groups of one tenant. `commit` returns one outcome for each item, or raises Unavailable."""
 
     def __init__(self, commit: Callable[[Sequence[Item]], Awaitable[Sequence[Outcome]]]) -> None:

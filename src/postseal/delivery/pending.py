@@ -57,7 +57,7 @@ class Scope:
     destination: str | None = None
 
     @classmethod
-    def of(cls, operator: Operator, project: str | None, destination: str | None = None) -> "Scope":
+    def of(cls, operator: Operator, project: str | None, destination: str | None = None) -> Scope:
         """Cover the project of an authorised request, or else all projects of the operator."""
         return cls(operator.tenant_filter, [project] if project else operator.projects, destination)
 

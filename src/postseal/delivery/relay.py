@@ -86,7 +86,7 @@ class WaitingIntent(Struct, frozen=True, gc=False):
     tries: int
     code: str | None
 
-    def refuse(self, code: EnqueueCode, detail: str) -> "RefusedIntent":
+    def refuse(self, code: EnqueueCode, detail: str) -> RefusedIntent:
         """Describe a refusal. Only tries with the same code count towards abandoning the intent."""
         return RefusedIntent(
             self.delivery, self.project, self.destination, code, detail, self.tries if code == self.code else 0
@@ -374,7 +374,7 @@ class Relay:
             await pause_if_busy(tenant)
             try:
                 data: dict[str, Any] = decode_json(intent.data, dict[str, Any])
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 causes = "a number out of range, a lone surrogate or too deep nesting"
                 data, problem = {}, f"data is not a JSON object, or has {causes}"
             else:

@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final, LiteralString, TypeVar
+from typing import Final, LiteralString
 
 import structlog
 from structlog.typing import FilteringBoundLogger
@@ -36,8 +36,6 @@ from postseal.registry.fields import Request, Result
 from postseal.registry.operation import Document, Operator, operation
 from postseal.settings import Settings
 from postseal.tasks import in_background, wait_until_set
-
-T = TypeVar("T")
 
 SWEEP_CONNECTIONS = 2  # one per database role
 MIN_BATCH = 10
@@ -319,7 +317,7 @@ class Sweeper:
         trimmed, self._after_feed = result or (0, self._after_feed)
         return trimmed
 
-    async def _attempt(
+    async def _attempt[T](
         self, part: str, database: Database, work: Callable[..., Awaitable[T]], **values: object
     ) -> T | None:
         """Run one part of a step. A part that fails returns None for IDLE_S seconds, and the other parts continue."""

@@ -100,7 +100,7 @@ class Counts:
     """Claims that the rate limit refused."""
     renewed: int = 0
 
-    def add(self, other: "Counts") -> None:
+    def add(self, other: Counts) -> None:
         """Add `other` in place."""
         for each in fields(self):
             setattr(self, each.name, getattr(self, each.name) + getattr(other, each.name))

@@ -11,7 +11,7 @@ from contextvars import copy_context
 from functools import partial
 from numbers import Real
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, cast
 from weakref import finalize
 
 from postseal.device import background, system
@@ -54,8 +54,6 @@ UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `
 MAX_CLAIM_SHARE: Final = 0.25  # On a slow link, these empty claims may take only this share of the time.
 MAX_FURTHER_SYNCS: Final = 2  # After an upkeep has queued events. More could exceed the rate limit for reports.
 MAX_UPLOADS: Final = 3  # Per `receive`. Commands can arrive during each upload, and the call must end.
-
-T = TypeVar("T")
 
 
 class Device:
@@ -117,7 +115,7 @@ class Device:
     def _create_workers(self) -> Workers:
         return Workers(self._home, self._store, self._keys, self.outbox, self._results, self._nats)
 
-    def _with_workers(self, action: Callable[[Workers], T]) -> T:
+    def _with_workers[T](self, action: Callable[[Workers], T]) -> T:
         """Run `action` as the device that the home holds now. It starts again if the identity changes meanwhile."""
         while True:
             with suppress(DeviceError):  # The action reports it.

@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from http import HTTPStatus
-from typing import TypeVar
 from uuid import uuid4
 
 import msgspec
@@ -71,8 +70,6 @@ MAX_UNREAD_STREAMS = 3  # After this many failures, the known streams are skippe
 # Enrolling the same device does not end these conditions. With these codes, the subject ends with a project's name.
 LASTING_CODES = ("handler_failed", "handler_died", "handler_hangs", "program_running", "delivery_invalid")
 LASTING_SUBJECTS = ("outbox", "results", "damaged results", "receiver")
-
-T = TypeVar("T")
 
 
 class CodeRefused(NotEnrolled):
@@ -275,7 +272,7 @@ def _dismiss_failed_attempts(home: Home, store: Store) -> None:
             home.enrolling.unlink(missing_ok=True)
 
 
-def _ask_within(timeout_s: float | None, session: Session, ask: Callable[[HttpClient], T]) -> T:
+def _ask_within[T](timeout_s: float | None, session: Session, ask: Callable[[HttpClient], T]) -> T:
     """Raise Unreachable if `ask` takes more than `timeout_s`. It runs in a thread, because a lookup has no timeout."""
     with closing(HttpClient(session)) as http:
         return call_within(timeout_s, partial(ask, http))
@@ -553,7 +550,7 @@ def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) 
     return sequences
 
 
-def _repeat_read(read: Callable[[], T], *, is_required: bool = True) -> T:
+def _repeat_read[T](read: Callable[[], T], *, is_required: bool = True) -> T:
     """Repeat a failed read. An enrolment needs one for each project, so some fail on an unreliable link.
 
     A required read waits up to OUTAGE_WAIT_S. The device's name is now registered, so a new home cannot use it.

@@ -264,7 +264,7 @@ class StoredSession(Session):
         try:
             self._store.write(swap, MIN_RENEWAL_INTERVAL_MS, refused)
             self._refused = None
-        except (OutboxFull, HomeUnusable):
+        except OutboxFull, HomeUnusable:
             self._refused = refused
 
     def check_credential(self, http: HttpClient, doubted: str, status: int) -> None:

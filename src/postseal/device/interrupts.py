@@ -6,13 +6,10 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial, wraps
 from itertools import starmap
-from typing import Any, ParamSpec, TypeVar, cast
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any, cast
 
 
-def interruptible(function: Callable[P, Generator[T]]) -> Callable[P, AbstractContextManager[T]]:
+def interruptible[**P, T](function: Callable[P, Generator[T]]) -> Callable[P, AbstractContextManager[T]]:
     """Like `contextmanager`, but the generator also ends if a signal handler raises in `__enter__` or `__exit__`.
 
     The result works only in a `with` statement, not in an ExitStack.
@@ -47,7 +44,7 @@ class _Block:
     __exit__ = property(partial(_bind, name="__exit__"))
 
 
-def hold_lock(lock: "threading.Lock | threading.RLock", timeout_s: float = -1) -> Generator[bool]:
+def hold_lock(lock: threading.Lock | threading.RLock, timeout_s: float = -1) -> Generator[bool]:
     """Yield whether the lock was acquired in time, and release it when the generator ends or is dropped.
 
     A signal handler can raise just after `acquire` returns, before a `try` begins. In Python 3.14, `with lock` has the

@@ -117,7 +117,7 @@ class Reporter:
         if fault := _name_fault(self._home, error):
             try:
                 self._http.send(report.FAULT_PATH, msgspec.json.encode(FaultReport(fault)), "application/json")
-            except (HomeUnusable, OutboxFull):  # The credential is in the database.
+            except HomeUnusable, OutboxFull:  # The credential is in the database.
                 send_fault_from_snapshot(self._home, self._http, error)
 
     def _check_receiver(self, receipt: ReportReceipt) -> None:

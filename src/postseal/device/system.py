@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from postseal.device.interrupts import hold_lock, holding
 from postseal.errors import RETRIES, Unreachable
@@ -74,8 +74,6 @@ FS_NOCOW_FL = 0x0080_0000
 FIRST_FREE_DESCRIPTOR = 100  # Shell scripts use low numbers for their own redirections.
 FIRST_NON_POSIX_DESCRIPTOR = 10  # A portable script cannot name this descriptor or a higher one.
 FORK_WAIT_S = 10.0  # A call of `delay_forks` that takes longer probably hangs.
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _forking: Final = threading.local()  # `holders` keeps the locks that this thread's fork has acquired.
 _fork_gate: Final = threading.RLock()
@@ -121,7 +119,7 @@ def hold_during_fork(lock: threading.RLock) -> None:
     next(holder)
 
 
-def delay_forks(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def delay_forks[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function while no other thread forks, because a child would inherit the locks of a C library as held.
 
     Several threads may do so at once. The function must not wait for the network.
@@ -175,7 +173,7 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
     return timer
 
 
-def call_within(timeout_s: float | None, function: Callable[[], T], late: Exception | None = None) -> T:
+def call_within[T](timeout_s: float | None, function: Callable[[], T], late: Exception | None = None) -> T:
     """Call a function that no timeout can end, such as a DNS lookup. It runs in a thread, which may outlast the wait.
 
     After `timeout_s`, this raises `late` or Unreachable. It also raises Unreachable if no thread can start.
@@ -265,7 +263,7 @@ def try_lock(descriptor: int) -> bool:
             _set_lock(descriptor, msvcrt.LK_NBLCK)
         else:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

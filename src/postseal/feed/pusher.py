@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import Final, Literal, LiteralString, NamedTuple, TypeVar
+from typing import Final, Literal, LiteralString, NamedTuple
 from uuid import UUID, uuid4, uuid5
 
 import msgspec
@@ -61,8 +61,6 @@ LIMIT_STATUSES: Final = (403, 420, 429, 503)
 """These can mean a rate limit even without `Retry-After`."""
 NOT_SENT: Final = UNREACHABLE | {Code.TLS_FAILED, Code.SECRET_UNUSABLE}
 """The receiver has not seen the batch after these failures, so its size is not their cause."""
-
-T = TypeVar("T")
 
 
 class DueWebhook(NamedTuple):
@@ -252,7 +250,7 @@ class Pusher:
             self._reports.add("paused", path, result.code)
         return True
 
-    async def _end_lease(self, work: Callable[[Connection], Awaitable[T]], tenant: str, until_s: float) -> T:
+    async def _end_lease[T](self, work: Callable[[Connection], Awaitable[T]], tenant: str, until_s: float) -> T:
         """Retry `work` until `until_s`. Giving up would leave the webhook leased, and forget a `Retry-After`."""
         while True:
             try:

@@ -633,7 +633,7 @@ class PullEndpoints:
                 destinations = await self._queue.find_destinations(caller)
                 if may_return_leases:
                     await request.authenticate()
-            except (Refused, Unavailable):
+            except Refused, Unavailable:
                 await self._queue.release(caller.tenant, leases)
                 raise
         if token and claim.only == ():

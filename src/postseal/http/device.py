@@ -17,7 +17,6 @@ from postseal.http.responses import Response
 from postseal.http.routing import (
     JSON,
     ApiRequest,
-    B,
     Content,
     Nothing,
     Route,
@@ -340,7 +339,7 @@ class DeviceEndpoints:
         """Get the signed key set, with which a client that trusts one key can follow rotations and revocations."""
         return await self._keysets.of(request.caller.tenant)
 
-    async def _read_anonymous(self, request: Request, schema: type[B]) -> B:
+    async def _read_anonymous[B](self, request: Request, schema: type[B]) -> B:
         try:
             return decode_body(await request.read_body(JSON, MAX_ENROLMENT_BYTES), schema)
         except Refused:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
@@ -50,7 +50,6 @@ from postseal.wire.payload import BUILT_IN_KINDS
 REREAD_S = 0.02
 """The least time between two reads of a long poll, which would otherwise query after every commit."""
 
-T = TypeVar("T")
 PartitionName = Annotated[
     str, Meta(pattern=r"^[1-9][0-9]?/[1-9][0-9]?\Z", max_length=5), doc("Partition i of n, as in 2/8.")
 ]
@@ -209,7 +208,7 @@ class FeedEndpoints:
         advance = partial(subscriptions.acknowledge, partition=partition, reader=body.reader, position=body.position)
         return AcknowledgedPosition(await self._transact(request, advance))
 
-    async def _transact(self, request: ApiRequest[Any, Any], work: Callable[[Connection], Awaitable[T]]) -> T:
+    async def _transact[T](self, request: ApiRequest[Any, Any], work: Callable[[Connection], Awaitable[T]]) -> T:
         self._service.authenticator.charge_caller(request.caller, CALL_PERMITS)
         return await self._service.reads.transact(work, tenant=request.caller.tenant)
 

@@ -105,7 +105,7 @@ class NatsConsumer:
             _log.warning("nats_unavailable", **cause)
         self._is_connected, self._logged = False, cause
 
-    async def _consume(self, client: "Client") -> None:
+    async def _consume(self, client: Client) -> None:
         # The library's `fetch` is not used. It would mistake a publisher's Status header for the broker's. It also
         # needs a pass of the event loop for each message, so a busy tenant would slow down the whole queue.
         pull = msgspec.json.encode({"batch": PULL_MESSAGES, "expires": round(CHECK_EVERY_S * 1e9)})
@@ -131,7 +131,7 @@ class NatsConsumer:
         finally:
             await broker.close(client)
 
-    async def _start_handlers(self, client: "Client", arrived: asyncio.Queue["Msg"]) -> None:
+    async def _start_handlers(self, client: Client, arrived: asyncio.Queue[Msg]) -> None:
         """Take the messages of one pull, and any that an earlier pull delivered late."""
         from nats.js.errors import APIError  # noqa: PLC0415 - the library is optional
 
@@ -151,7 +151,7 @@ class NatsConsumer:
             elif (message.headers or {}).get("Status") != PULL_EXPIRED:
                 raise APIError(description="the broker refused the pull")
 
-    async def _handle(self, client: "Client", message: "Msg") -> None:
+    async def _handle(self, client: Client, message: Msg) -> None:
         if len(message.data) > MAX_MESSAGE_BYTES:
             await self._drop(message, Reason.BODY_TOO_LARGE)
             return
@@ -159,7 +159,7 @@ class NatsConsumer:
             exchange = Exchange.accept(self._key, message.data)
             reply_subject = exchange.reply_subject(message.subject)
             authorization, body = exchange.decrypt_batch(message.data)
-        except (CryptoError, ValueError):
+        except CryptoError, ValueError:
             await self._drop(message, Reason.REQUEST_INVALID)
             return
         reply = await self._post(authorization, body)
@@ -211,7 +211,7 @@ class NatsConsumer:
             if remaining := used.pop(tenant) - size_bytes:
                 used[tenant] = remaining
 
-    async def _drop(self, message: "Msg", reason: Reason) -> None:
+    async def _drop(self, message: Msg, reason: Reason) -> None:
         self._app.refusals.note(Refusal(reason, new_correlation_id()), None, PEER)
         await message.ack()
 
@@ -221,7 +221,7 @@ class NatsConsumer:
             log_error("nats_message_failed", error)
 
 
-async def ensure_consumer(client: "Client") -> None:
+async def ensure_consumer(client: Client) -> None:
     """Create the stream and the consumer if missing. Existing ones keep their configuration, except for `required`.
 
     Without `no_ack`, the broker would acknowledge to a subject that the publisher chooses, ignoring permissions.
@@ -259,7 +259,7 @@ async def ensure_consumer(client: "Client") -> None:
     )
 
 
-def _warn_of_old_broker(client: "Client") -> None:
+def _warn_of_old_broker(client: Client) -> None:
     with suppress(ValueError):  # A custom build may have any version string.
         version = client.connected_server_version
         if (version.major, version.minor, version.patch) < SAFE_BROKER_VERSION:

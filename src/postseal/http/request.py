@@ -102,7 +102,7 @@ class BodyBudget:
             self.used_bytes[name] = self.used_bytes.get(name, 0) + size_bytes
         return True
 
-    def make_room(self, request: "Request", size_bytes: int, body_bytes: int) -> None:
+    def make_room(self, request: Request, size_bytes: int, body_bytes: int) -> None:
         """Evict other unfinished bodies until `size_bytes` more fit. `body_bytes` is the size of the whole new body.
 
         Bodies are ranked by the memory use of their tenant, then caller, then peer. So a stolen credential's bodies are

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, reduce
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Generic, TypeVar, Union, cast, get_args, get_origin
+from typing import Annotated, Any, Final, Union, cast, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -59,8 +59,6 @@ PATH_TYPES: Final[dict[str, Any]] = {
 }
 """The path parameters that are not an `Id`."""
 
-Q = TypeVar("Q", bound=Struct)
-B = TypeVar("B")
 Handler = Callable[[Request], Awaitable[Response]]
 
 RawEnvelope = Annotated[msgspec.Raw, Meta(extra_json_schema=ENVELOPE_SCHEMA)]
@@ -90,7 +88,7 @@ class Content:
 
 
 @dataclass(frozen=True, slots=True)
-class Body(Generic[B]):
+class Body[B]:
     """How to read a request body. `decode` raises Refused."""
 
     content: Content
@@ -119,7 +117,7 @@ class Route:
 
 
 @dataclass(frozen=True, slots=True)
-class ApiRequest(Generic[Q, B]):
+class ApiRequest[Q: Struct, B]:
     """An authenticated and validated request."""
 
     caller: Caller
@@ -162,7 +160,7 @@ class Router:
     authenticator: Authenticator
     database: Database
 
-    def route(
+    def route[Q: Struct, B](
         self,
         method: str,
         path: str,
@@ -197,7 +195,7 @@ class Router:
         endpoint.__doc__ = handler.__doc__
         return Route(method, path, endpoint, roles, query, headers, accepts, responses, reasons)
 
-    async def _validate(
+    async def _validate[Q: Struct](
         self,
         request: Request,
         action: str,
@@ -271,7 +269,7 @@ def any_of(*types: type[Struct]) -> Meta:
     return Meta(extra_json_schema={"anyOf": [{"$ref": SCHEMAS + each.__name__} for each in types]})
 
 
-def json_body(schema: type[Q], max_bytes: int = MAX_BODY_BYTES) -> Body[Q]:
+def json_body[Q: Struct](schema: type[Q], max_bytes: int = MAX_BODY_BYTES) -> Body[Q]:
     """Describe a JSON request body."""
     return Body(Content(JSON, schema), lambda raw: decode_body(raw, schema), max_bytes)
 
@@ -298,7 +296,7 @@ def _outline_decoder(schema: type[Struct]) -> msgspec.json.Decoder[Any]:
     return msgspec.json.Decoder(msgspec.defstruct("Outline", members, forbid_unknown_fields=is_closed))
 
 
-def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
+def decode_body[B](raw: bytes, schema: type[B], *, name: str = "the body") -> B:
     """Decode JSON. Raises Refused with a detail that mentions `name` and never quotes the input."""
     try:
         # Give a large body a cheap first pass. Otherwise msgspec would validate every item of a list that is too long,
@@ -309,7 +307,7 @@ def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
             body = decode_json(raw, schema)
     except msgspec.ValidationError as error:
         raise Refused(Reason.REQUEST_INVALID, broken_rule(error, schema, name)) from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Refused(Reason.REQUEST_INVALID, f"{name} {INVALID_JSON}") from None
     # A body that allows unknown members can have any number of them, which would make this check slow.
     if isinstance(body, Struct) and body.__struct_config__.forbid_unknown_fields:
@@ -352,7 +350,7 @@ def check_unique_members(raw: bytes, data: dict[str, Any]) -> None:
             raise Refused(Reason.PAYLOAD_INVALID, "data repeats a member: give each member once")
 
 
-def read_headers(headers: Headers, schema: type[Q]) -> Q:
+def read_headers[Q: Struct](headers: Headers, schema: type[Q]) -> Q:
     """Read the headers that `schema` names. Raises Refused if one is invalid or repeated."""
     try:
         return msgspec.convert(_single_values(schema, headers.getlist), schema)
@@ -367,7 +365,7 @@ def _read_path(request: Request) -> dict[str, str]:
         raise out_of_scope() from None
 
 
-def _read_query(request: Request, schema: type[Q], role: Role) -> Q:
+def _read_query[Q: Struct](request: Request, schema: type[Q], role: Role) -> Q:
     text = request.scope["query_string"]
     # A device may be newer than the service, and its reads have no filters, so their unknown parameters are ignored.
     is_strict = role is not Role.DEVICE or request.scope["method"] == "POST"
@@ -375,11 +373,11 @@ def _read_query(request: Request, schema: type[Q], role: Role) -> Q:
 
 
 @cache
-def _empty_query(schema: type[Q]) -> Q:
+def _empty_query[Q: Struct](schema: type[Q]) -> Q:
     return _parse_query(b"", schema, is_strict=False)
 
 
-def _parse_query(text: bytes, schema: type[Q], *, is_strict: bool) -> Q:
+def _parse_query[Q: Struct](text: bytes, schema: type[Q], *, is_strict: bool) -> Q:
     if text.count(b"&") >= MAX_PARAMETERS:
         raise Refused(Reason.REQUEST_INVALID, f"the query has more than {MAX_PARAMETERS} parameters: send fewer")
     parameters = QueryParams(text)

@@ -228,26 +228,26 @@ class _Owners:
         self._owners: dict[Connection, str] = {}
         self._connections: dict[str, dict[Connection, None]] = {}
 
-    def assign(self, connection: "Connection", owner: str) -> None:
+    def assign(self, connection: Connection, owner: str) -> None:
         if self._owners.get(connection) != owner:
             self.discard(connection)
             self._owners[connection] = owner
             self._connections.setdefault(owner, {})[connection] = None
 
-    def discard(self, connection: "Connection") -> None:
+    def discard(self, connection: Connection) -> None:
         if (owner := self._owners.pop(connection, None)) is not None:
             del self._connections[owner][connection]
             if not self._connections[owner]:
                 del self._connections[owner]
 
-    def find_oldest(self) -> "Connection | None":
+    def find_oldest(self) -> Connection | None:
         """Return the oldest connection if the total exceeds one share. Prefer an owner with many connections."""
         if len(self._owners) <= self._share:
             return None
         most = max(self._connections.values(), key=len)
         return next(iter(most if len(most) * SHARES > len(self._owners) else self._owners))
 
-    def find_over_share(self, owner: str) -> "Connection | None":
+    def find_over_share(self, owner: str) -> Connection | None:
         """Return a connection of the largest owner, if it exceeds its share and has over twice as many as `owner`."""
         most = max(self._connections.values(), key=len)
         is_over = len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1))
@@ -256,7 +256,7 @@ class _Owners:
         return _find_in_largest_group(dict.fromkeys(list(most)[::-stride], 1)) if is_over else None
 
 
-def _find_in_largest_group(amounts: Mapping["Connection", int]) -> "Connection":
+def _find_in_largest_group(amounts: Mapping[Connection, int]) -> Connection:
     """Find the tenant with the largest total, then its largest caller and peer. Return their first connection.
 
     Among equals, prefer a claim. Its device loses no command, and claims again.
@@ -312,21 +312,21 @@ class Guard:
             victim.transport.abort()
         return victim is not None
 
-    def _find_idle(self, *, spares_uploads: bool) -> "Connection | None":
+    def _find_idle(self, *, spares_uploads: bool) -> Connection | None:
         """Return the connection that has waited longest for a complete request, if that is at least EVICTABLE_S."""
         for connection, since_s in self.idle_since.items():
             if not (spares_uploads and connection.is_serving_tenant):
                 return connection if time.monotonic() - since_s >= EVICTABLE_S else None
         return None
 
-    def discard(self, connection: "Connection") -> None:
+    def discard(self, connection: Connection) -> None:
         """Stop counting a connection."""
         for group in (self.connections, self.by_peer, self.by_tenant, self.anonymous):
             group.discard(connection)
         self.idle_since.pop(connection, None)
         self.claiming.pop(connection, None)
 
-    def add_unread(self, connection: "Connection") -> None:
+    def add_unread(self, connection: Connection) -> None:
         """Start the write timeout."""
         self.unread[connection] = asyncio.get_running_loop().call_later(UNREAD_S, connection.transport.abort)
         self.limit_unread()
@@ -373,7 +373,7 @@ class _Framing:
                 self.steps += 1
                 parts.append(self._scan_data(data, offset) if self._data_bytes else self._scan_lines(data, offset))
                 offset += len(parts[-1])
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade, ValueError):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade, ValueError:
             self.error = InvalidRequest("The request is not valid HTTP.")
         except InvalidRequest as error:
             self.error = error

@@ -90,7 +90,7 @@ class _TenantQueue:
 class Committer:
     """Commits entries in groups."""
 
-    def __init__(self, new_connection: Callable[[], "CommitConnection"], *, connections: int, metrics: Metrics) -> None:
+    def __init__(self, new_connection: Callable[[], CommitConnection], *, connections: int, metrics: Metrics) -> None:
         self._connections = [new_connection() for _ in range(connections)]
         self._metrics = metrics
         self._queues: OrderedDict[str, _TenantQueue] = OrderedDict()  # in round-robin order, none empty
@@ -179,7 +179,7 @@ class Committer:
         self._arrived.set()  # Wakes `_run`, which commits the submission and sets its verdicts.
         return await submission.verdicts  # Cancellation cancels only the future. The submission stays queued.
 
-    async def _run(self, connection: "CommitConnection") -> None:
+    async def _run(self, connection: CommitConnection) -> None:
         async with aclosing(connection):
             while group := await self._gather():
                 try:
@@ -197,12 +197,12 @@ class Committer:
                     if not submission.verdicts.cancelled():
                         submission.verdicts.set_result(own)
 
-    async def _reconnect(self, connection: "CommitConnection") -> None:
+    async def _reconnect(self, connection: CommitConnection) -> None:
         """Take no group while this connection cannot be opened and another one is open."""
         while not (connection.is_open or self._is_stopping) and any(each.is_open for each in self._connections):
             try:
                 await connection.open()
-            except (psycopg.Error, OSError, Unavailable):  # The failed group has logged the cause.
+            except psycopg.Error, OSError, Unavailable:  # The failed group has logged the cause.
                 await asyncio.sleep(RECONNECT_S)
 
     async def _gather(self) -> list[_Submission]:

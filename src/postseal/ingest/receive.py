@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from io import BytesIO
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 from msgspec.structs import replace
@@ -68,7 +68,6 @@ SIGNER_CACHE_TTL_S = 60.0
 WINDOW_S = 60.0
 """Repeated refusals within this time share one audit event."""
 
-T = TypeVar("T")
 _log: FilteringBoundLogger = structlog.get_logger("postseal.audit")
 
 
@@ -266,7 +265,7 @@ class Inbox:
         if extra_permits := len(body) // BYTES_PER_EXTRA_PERMIT:
             self.limiter.charge(caller_key(caller), extra_permits)
 
-    def _run_charged(self, caller: Caller, check: Callable[..., T], *arguments: object) -> T:
+    def _run_charged[T](self, caller: Caller, check: Callable[..., T], *arguments: object) -> T:
         """Run a check and charge for its time, because some values take far longer than their size suggests."""
         began_s = time.thread_time()
         try:

@@ -47,7 +47,7 @@ class Arrival(Struct, frozen=True, gc=False):
     payload: bytes
     signature: bytes
     correlation_id: bytes
-    kind_refusal: "AuditOnly | None" = None  # set if the custom kind is unknown, or its schema refuses the data
+    kind_refusal: AuditOnly | None = None  # set if the custom kind is unknown, or its schema refuses the data
     traceparent: str | None = None
     undecodable: ClassVar[bool] = False
     occurrences: ClassVar[int] = 1

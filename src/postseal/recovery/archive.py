@@ -26,7 +26,7 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
-from typing import Any, LiteralString, TypeAlias
+from typing import Any, LiteralString
 
 from psycopg.errors import DataError, DeadlockDetected, LockNotAvailable
 
@@ -318,7 +318,7 @@ def _check_environment() -> None:
             raise StorageError(f"{name} is invalid. Write a name such as eu-west-1, without quotes.")
 
 
-Storage: TypeAlias = Folder | Bucket
+type Storage = Folder | Bucket
 
 
 async def open_storage(location: str) -> Storage:
@@ -383,7 +383,7 @@ async def archive(
                 await _archive_tenant(cell, storage, before, account, totals)
         except _Protected:
             totals.skipped.append(tenant)
-        except (TenantLocked, LockNotAvailable, DeadlockDetected):
+        except TenantLocked, LockNotAvailable, DeadlockDetected:
             totals.locked.append(tenant)
         except (ArchiveError, ObjectRefused) as error:  # Each tenant has its own folder.
             totals.failed.append(f"{tenant} ({error})")
@@ -616,7 +616,7 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
         for (tenant,) in await (await connection.execute(active)).fetchall():
             try:
                 stored = await storage.list_names(tenant)
-            except (OSError, ObjectRefused):  # The loop above has reported each recorded part that cannot be read.
+            except OSError, ObjectRefused:  # The loop above has reported each recorded part that cannot be read.
                 continue
             cursor = await connection.execute("SELECT part FROM postseal.archive_parts WHERE tenant = %s", [tenant])
             unrecorded = stored - {part for (part,) in await cursor.fetchall()}

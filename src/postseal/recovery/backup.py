@@ -513,10 +513,10 @@ def read_manifest(archive: Path) -> Manifest:
                 "Restore it with the build of postseal that wrote it."
             )
         return msgspec.json.decode(contents.manifest, type=Manifest)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         advice = "Name the folder that postseal wrote."
         raise ArchiveError(f"{archive} is not a complete archive: it has no {MANIFEST}. {advice}") from None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise ArchiveError(f"{path} cannot be read: it is truncated, edited, or from another release.") from None
 
 

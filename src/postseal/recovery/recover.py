@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Generic, LiteralString, TypeVar
+from typing import LiteralString
 
 from psycopg.rows import TupleRow
 
@@ -23,11 +23,9 @@ from postseal.registry.streams import COLUMNS, Stream, stream_of
 MAX_LISTED = 1_000
 MAX_RELEASED = 1_000  # per transaction
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class Listed(Generic[T]):
+class Listed[T]:
     """Up to MAX_LISTED rows of a result, shared equally among tenants, and its total row count."""
 
     rows: list[T]
@@ -173,7 +171,7 @@ async def recover(
     return Recovery(at, went_back, since, leases, dead_letters, gaps, quiet, released)
 
 
-async def _list(
+async def _list[T](
     connection: Connection,
     query: LiteralString,
     order: LiteralString,

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal, LiteralString, TypeAlias
+from typing import Any, Literal, LiteralString
 from uuid import UUID
 
 import msgspec
@@ -44,8 +44,8 @@ BATCH_ROWS = 1_000
 COUNTED = ("streams", "identities", "payloads", "destinations", "deliveries", "queue", "settlements", "audit_events")
 SCAN_SETTINGS = allow_long_work(lock_wait_ms=5_000)
 
-Signatures: TypeAlias = Literal["all", "sample", "none"]
-Progress: TypeAlias = Callable[[str, int, int], None]
+type Signatures = Literal["all", "sample", "none"]
+type Progress = Callable[[str, int, int], None]
 """Called with the name of the current check, the steps done, and the total steps."""
 
 
@@ -257,7 +257,7 @@ def _compare_claims(stored: _Stored) -> Generator[str]:
     """Yield each difference between a payload and the columns stored with it."""
     try:
         claims = msgspec.json.decode(stored.payload, type=_Claims)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         yield "the payload cannot be parsed"
         return
     if claims.route != _Route(stored.tenant, stored.project, stored.producer or PRODUCER, stored.destination):

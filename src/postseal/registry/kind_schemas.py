@@ -171,7 +171,7 @@ def parse_schema(raw: bytes) -> Any:
             raw.decode("utf-8-sig"), object_pairs_hook=unique, parse_float=finite, parse_constant=finite
         )
         json.dumps(schema, ensure_ascii=False).encode()  # fails on a lone surrogate
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise SchemaError((), "not a JSON document in UTF-8, or nested too deep") from None
     return schema
 

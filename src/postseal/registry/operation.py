@@ -20,7 +20,7 @@ from datetime import datetime, timedelta
 from functools import cached_property
 from importlib import import_module
 from inspect import getdoc
-from typing import Any, Concatenate, Final, Generic, Literal, LiteralString, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, Literal, LiteralString
 from uuid import UUID
 
 import msgspec
@@ -69,12 +69,6 @@ class CredentialEnded(Refused):
     def __init__(self) -> None:
         super().__init__(Reason.UNAUTHENTICATED, "the credential has just expired or was revoked: use a valid one")
 
-
-P = ParamSpec("P")
-T = TypeVar("T")
-Row = TypeVar("Row", bound=Struct | str | float)
-In = TypeVar("In", bound=Request)
-Out = TypeVar("Out", bound=Struct | None)
 
 TENANT_PARAMETER: Final = "expectedTenant"  # Repeats TENANT_HEADER in the query, because a proxy may remove either.
 TENANT_HEADER: Final = "Postseal-Tenant"
@@ -221,7 +215,7 @@ class Operator:
             raise RuntimeError("no transaction is open: use Operator.transact")
         return self._connection
 
-    def for_tenant(self, tenant: str) -> "Operator":
+    def for_tenant(self, tenant: str) -> Operator:
         """Narrow an operator of all tenants to one, in the same transaction."""
         if self.tenant_filter not in (None, tenant):
             raise out_of_scope()
@@ -259,8 +253,8 @@ class Operator:
         self.warnings.update(map(TENANT_SKIPPED.format, paused))
         return await self.fetch(str, "SELECT tenant FROM fences")
 
-    async def transact(
-        self, step: Callable[Concatenate["Operator", P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    async def transact[**P, T](
+        self, step: Callable[Concatenate[Operator, P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Run `step(operator, ...)` in the current transaction, or else in a new one.
 
@@ -316,7 +310,7 @@ class Operator:
         """
         return (await self.connection.execute(query, self._parameters(request, values))).rowcount
 
-    async def fetch(
+    async def fetch[Row: Struct | str | float](
         self, row_type: type[Row], query: LiteralString, request: Request | None = None, /, **values: Any
     ) -> list[Row]:
         """Run a query like `execute` and decode its rows by column name. A timestamp `x` fills the field `x_ms`.
@@ -406,7 +400,7 @@ def render(template: str | Callable[[Document], View], document: Document) -> Vi
 
 
 @dataclass(frozen=True)
-class Operation(Generic[In, Out]):
+class Operation[In: Request, Out: Struct | None]:
     """The definition of an operation. `await definition(operator, request)` runs it."""
 
     function: Callable[[Operator, In], Awaitable[Out]]
@@ -454,12 +448,12 @@ class Operation(Generic[In, Out]):
     """The command has `--after` and `--limit`. Otherwise it follows `next` to the end of the list."""
     confirm: str | Callable[[Document], str] | None = None
     """The question that the command asks unless it gets `--yes`. `{scope}` names its projects and tenants."""
-    preview: "Operation[Any, Any] | None" = None
+    preview: Operation[Any, Any] | None = None
     """A GET whose result `confirm` can use. If the result has a `count` of 0, the command changes nothing.
 
     After a yes, the result's `untilMs` is copied to the request, and the matches are counted again. See `ask`.
     """
-    progress: "Operation[Any, Any] | None" = None
+    progress: Operation[Any, Any] | None = None
     """A GET that `--wait` repeats until its result is `done`. That result is then added to the output."""
     failure: Callable[[Document], str | None] | None = None
     """Returns an error message if the result should make the command fail."""
@@ -625,7 +619,7 @@ class Operation(Generic[In, Out]):
 AnyOperation = Operation[Any, Any]
 
 
-def operation(
+def operation[In: Request, Out: Struct | None](
     method: Literal["GET", "POST"], *paths: str, **attributes: Any
 ) -> Callable[[Callable[[Operator, In], Awaitable[Out]]], Operation[In, Out]]:
     """Turn a function into an `Operation` with these attributes. Its module must be listed in OPERATION_MODULES."""
@@ -648,7 +642,9 @@ def path_parameters(path: str) -> list[str]:
     return re.findall(r"\{(\w+)\}", path)
 
 
-async def decode_rows(cursor: AsyncCursor, row_type: type[Row], tenant: str | None = None) -> list[Row]:
+async def decode_rows[Row: Struct | str | float](
+    cursor: AsyncCursor, row_type: type[Row], tenant: str | None = None
+) -> list[Row]:
     """Fetch all rows and decode them like `Operator.fetch`. Pauses between parts while `tenant` is busy."""
     if not issubclass(row_type, Struct):
         return [value for (value,) in await cursor.fetchall()]

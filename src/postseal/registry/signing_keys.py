@@ -356,7 +356,7 @@ def _new_key_file(operator: Operator, activated: str = "") -> Generator[tuple[by
     kept = f"{file} is kept, since its key may be registered"
     try:
         yield ed25519.public_key(seed), file
-    except (AdminError, TenantFenced):
+    except AdminError, TenantFenced:
         file.unlink()
         raise
     except Unavailable as error:

@@ -200,7 +200,7 @@ async def _delete_login(operator: Operator, request: LoginName) -> int:
     try:
         async with operator.connection.transaction():  # A savepoint, so that a query can follow the error.
             return await operator.execute(DELETE_LOGIN, request)
-    except (LockNotAvailable, QueryCanceled):
+    except LockNotAvailable, QueryCanceled:
         holders = ", ".join([name async for (name,) in await operator.connection.execute(LOCK_HOLDERS)])
         if not holders:
             raise

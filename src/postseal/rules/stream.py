@@ -31,12 +31,12 @@ class Cursor(Struct, frozen=True, gc=False):
             return True
         return bool(self.above >> (sequence - self.contiguous - 1) & 1)
 
-    def retaining(self, sequence: int) -> "Cursor":
+    def retaining(self, sequence: int) -> Cursor:
         """Return the cursor after accepting a new `sequence`."""
         above = self.above | 1 << (sequence - self.contiguous - 1)
         return _advance(self.floor, self.contiguous, max(self.highest, sequence), above)
 
-    def raised_to(self, floor: int) -> "Cursor":
+    def raised_to(self, floor: int) -> Cursor:
         """Return the cursor after raising the replay floor, which closes the gaps at or below it."""
         if floor < self.floor:
             raise ValueError("a replay floor cannot be lowered")

@@ -17,7 +17,7 @@ import math
 import re
 from decimal import Decimal
 from functools import cache
-from typing import Any, AnyStr, Generic, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -54,15 +54,15 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     identity: bytes  # the event identity: SHA-256 of `signed_bytes`
 
 
-class _Signature(msgspec.Struct, Generic[AnyStr], frozen=True, forbid_unknown_fields=True):
+class _Signature[Text: (str, bytes)](msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     keyid: str
-    sig: AnyStr
+    sig: Text
 
 
-class _Outer(msgspec.Struct, Generic[AnyStr], frozen=True, forbid_unknown_fields=True, rename="camel"):
-    payload: AnyStr
+class _Outer[Text: (str, bytes)](msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    payload: Text
     payload_type: str
-    signatures: tuple[_Signature[AnyStr]]
+    signatures: tuple[_Signature[Text]]
 
 
 _OUTER = msgspec.json.Decoder(_Outer[str])
@@ -84,7 +84,7 @@ def _unwrap_compact(body: bytes, max_payload_bytes: int) -> Envelope | None:
     """Parse a valid envelope in the form that `wrap` writes, or return None. One comparison proves the spelling."""
     try:
         outer = _DECODED_OUTER.decode(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     payload, [signature] = outer.payload, outer.signatures
     if (
@@ -101,7 +101,7 @@ def _unwrap_compact(body: bytes, max_payload_bytes: int) -> Envelope | None:
 def _unwrap_any(body: bytes, max_payload_bytes: int) -> Envelope:
     try:
         outer = _OUTER.decode(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # No chained cause: msgspec's messages may quote the body.
         raise _malformed("the body must be a JSON object with exactly the members of an envelope") from None
     [signature] = outer.signatures

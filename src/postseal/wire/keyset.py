@@ -111,7 +111,7 @@ def _unwrap(raw: bytes) -> tuple[bytes, list[tuple[str, bytes]]]:
         signed = msgspec.json.decode(raw, type=SignedKeyset)
         payload = binascii.a2b_base64(signed.payload, strict_mode=True)
         signatures = [(each.keyid, binascii.a2b_base64(each.sig, strict_mode=True)) for each in signed.signatures]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise KeysetRefused("the key set is not a DSSE envelope") from None
     if signed.payload_type != KEYSET_PAYLOAD_TYPE:
         raise KeysetRefused(f"payloadType is not {KEYSET_PAYLOAD_TYPE}")
@@ -126,7 +126,7 @@ def _decode_keyset(payload: bytes) -> Keyset:
             ed25519.check_public_key(public_key)
             if ed25519.thumbprint(public_key) != key.keyid:
                 raise ValueError("the key id does not match")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise KeysetRefused("the payload is not a valid key set") from None
     if not is_canonical(payload, keyset):
         raise KeysetRefused("the key set is not in canonical form")

@@ -329,7 +329,7 @@ def parse_payload(payload: bytes) -> ParsedPayload:
         # Check a large payload's canonical form after its signature. `identifiers` only needs a canonical event id.
         elif _EVENT_ID.decode(payload).event_id == str(event.event_id):
             return ParsedPayload(payload, event, _is_form_checked=False)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     _members(payload)
     return ParsedPayload(payload, None)
@@ -378,14 +378,14 @@ def _is_plainly_valid(event: EncodedPayload, kinds: Kinds) -> bool:
             _check_result(data := _DATA.decode(event.data))
             return canonical_json(data) == bytes(event.data)
         return name in kinds and kinds[name].fault(_CUSTOM_DATA.decode(event.data)) is None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 
 def _members(payload: bytes) -> dict[str, Any]:
     try:
         return _CLAIMS.decode(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # No chained cause, here and below: msgspec's messages may quote the payload.
         raise Refused(Reason.ENVELOPE_MALFORMED, "the payload is not a JSON object") from None
 
@@ -415,7 +415,7 @@ def _is_canonical(payload: bytes, event: Payload | CustomPayload) -> bool:
     has_many_values = isinstance(event, CustomPayload) and payload.count(b",") > _MANY_VALUES
     try:
         return (has_many_values and encodes_plainly(payload, event)) or _encode(event) == payload
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

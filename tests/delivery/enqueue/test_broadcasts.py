@@ -433,12 +433,12 @@ async def test_the_relay_does_not_fill_the_disk(
     disk = Mock(min_free_bytes=100)
     settings = Settings(data_dir=str(folder.parent), signing_keys_dir=str(folder))
     async with composed_worker(settings, replace(access, disk=disk)) as delivery:
-        for free_bytes, intents, commands in ((99, 0, 0), (199, 1, 0), (200, 1, 1)):
+        for free_bytes, intents, signed in ((99, 0, 0), (199, 1, 0), (200, 1, 1)):
             disk.free_bytes, disk.has_room = free_bytes, free_bytes >= 100
             delivery.relay._failed_tenants.discard(TENANT)
             await delivery.relay.once()
             await delivery.relay.serve_broadcasts()
-            assert (destination.highest(), devices[0].highest()) == (intents, commands)
+            assert (destination.highest(), devices[0].highest()) == (intents, signed)
 
 
 @pytest.mark.parametrize("first", ["once", "serve_broadcasts"])

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 import psycopg
@@ -27,8 +27,6 @@ from postseal.delivery.deliveries import Cancelled
 from postseal.delivery.enqueue import MAX_ENQUEUED, NotEnqueued, Outbox
 from postseal.errors import AdminError, Unavailable
 from postseal.rules.delivery import EnqueueCode
-
-T = TypeVar("T")
 
 PAUSE_S = 0.05
 
@@ -255,7 +253,7 @@ class Chaos:
         return None
 
 
-async def _until_done(work: Callable[[], Awaitable[T]]) -> T:
+async def _until_done[T](work: Callable[[], Awaitable[T]]) -> T:
     async with asyncio.timeout(DONE_WITHIN_S):
         while True:
             with suppress(Unavailable):

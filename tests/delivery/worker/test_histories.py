@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 import psycopg
@@ -32,7 +32,6 @@ from until import until_async
 
 pytestmark = pytest.mark.anyio
 
-T = TypeVar("T")
 
 STEPS = 80
 WORKERS = 3
@@ -60,15 +59,15 @@ class FaultyDatabase:
         self.waiting = 0
         self.busy = 0
 
-    async def exchange(self, work: Callable[[Connection], Coroutine[Any, Any, T]], **options: Any) -> T:
+    async def exchange[T](self, work: Callable[[Connection], Coroutine[Any, Any, T]], **options: Any) -> T:
         """Run an exchange on the wrapped database."""
         return await self._through(self._database.exchange, work, options)
 
-    async def transact(self, work: Callable[[Connection], Coroutine[Any, Any, T]], **options: Any) -> T:
+    async def transact[T](self, work: Callable[[Connection], Coroutine[Any, Any, T]], **options: Any) -> T:
         """Run a transaction on the wrapped database."""
         return await self._through(self._database.transact, work, options)
 
-    async def _through(self, do: Callable[..., Coroutine[Any, Any, T]], work: Any, options: dict[str, Any]) -> T:
+    async def _through[T](self, do: Callable[..., Coroutine[Any, Any, T]], work: Any, options: dict[str, Any]) -> T:
         if self._exchanges == self.freezes_at:
             self.thawed.clear()
         self._exchanges += 1
@@ -358,8 +357,8 @@ async def campaign(access: Access, seed: int, histories: int) -> Counts:
                 model.total = 24
                 async with asyncio.timeout(60):
                     await history.run(STEPS)
-                for worker in history.workers:
-                    totals.add(worker.totals)
+                for each in history.workers:
+                    totals.add(each.totals)
     return totals
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -38,7 +38,6 @@ from until import until_async, waits_for_lock
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("quick_settlement")]
 
-T = TypeVar("T")
 SCAN, CLAIM, TARGETS, SETTLE = range(4)
 """The exchanges of one batch."""
 
@@ -53,7 +52,7 @@ class Faulty(Database):
         self.forgets: set[int] = set()
         self.stuck: asyncio.Event | None = None
 
-    async def exchange(self, work: Callable[[Connection], Coroutine[Any, Any, T]], **options: Any) -> T:
+    async def exchange[T](self, work: Callable[[Connection], Coroutine[Any, Any, T]], **options: Any) -> T:
         """Run the exchange, optionally failing before or after it."""
         number = self.exchanges
         self.exchanges += 1

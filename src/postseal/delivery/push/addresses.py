@@ -101,7 +101,7 @@ class Origin(NamedTuple):
     tenant: str = ""
 
     @classmethod
-    def parse(cls, url: str) -> "Origin":
+    def parse(cls, url: str) -> Origin:
         """Read the origin of an HTTP or HTTPS URL. Raises ValueError."""
         parts = urlsplit(url)
         if parts.scheme not in {"http", "https"} or not parts.hostname:

@@ -88,7 +88,7 @@ class Connection(asyncio.Protocol):
     transport: asyncio.Transport
     socket: socket.socket
 
-    def __init__(self, pool: "Pool", origin: Origin, peers: Peers) -> None:
+    def __init__(self, pool: Pool, origin: Origin, peers: Peers) -> None:
         self.origin, self.peers = origin, peers
         self.opened_s = time.monotonic()
         self.tenant = origin.tenant  # Reading a response counts against its share of the event loop.
@@ -332,7 +332,7 @@ class Pool:
             return True
         try:
             status = await self._probe_proxy(self.proxy, address)
-        except (TimeoutError, ProxyFailed):
+        except TimeoutError, ProxyFailed:
             return True
         except OSError as error:
             # Even a working proxy may close the connection here, so that counts only if the push failed the same way.

@@ -48,7 +48,7 @@ class _Connection:
     """One tenant's connection, which carries its concurrent attempts. It opens on first use, and again after a loss."""
 
     def __init__(
-        self, tenant: str, connect: Callable[[], Awaitable["Client"]], on_close: Callable[["_Connection"], None]
+        self, tenant: str, connect: Callable[[], Awaitable[Client]], on_close: Callable[[_Connection], None]
     ) -> None:
         self.origin = Origin(tls=False, host="", port=0, tenant=tenant)  # The empty host matches no HTTP origin.
         self.opened_s = time.monotonic()
@@ -57,10 +57,10 @@ class _Connection:
         self._connect, self._on_close = connect, on_close
         self._connecting = SharedTask(self._reconnect)
 
-    async def get_client(self) -> "Client":
+    async def get_client(self) -> Client:
         return self._client if self._client and self._client.is_connected else await self._connecting.run()
 
-    async def _reconnect(self) -> "Client":
+    async def _reconnect(self) -> Client:
         self._client = await self._connect()
         return self._client
 
@@ -112,7 +112,7 @@ class NatsSender:
         return result
 
     @asynccontextmanager
-    async def _using(self, tenant: str) -> AsyncGenerator["Client"]:
+    async def _using(self, tenant: str) -> AsyncGenerator[Client]:
         # The pool closes an old connection only once it is idle, so it must get no further attempts.
         connection = self._connections.get(tenant)
         if not connection or time.monotonic() - connection.opened_s >= connections.MAX_AGE_S:
@@ -133,10 +133,10 @@ class NatsSender:
         self._closing.add(task := asyncio.create_task(connection.disconnect()))
         task.add_done_callback(self._closing.discard)
 
-    async def _connect(self) -> "Client":
+    async def _connect(self) -> Client:
         return await broker.connect(self._url, max_message_bytes=MAX_ACK_BYTES, tls=self._tls)
 
-    async def _publish(self, client: "Client", request: PushRequest, name: str) -> AttemptResult:
+    async def _publish(self, client: Client, request: PushRequest, name: str) -> AttemptResult:
         from nats.js.errors import APIError, NoStreamResponseError  # noqa: PLC0415 - the library is optional
 
         # A dot would put tenant `a.b` inside the subjects of tenant `a`. No id contains a tilde.

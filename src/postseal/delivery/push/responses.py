@@ -66,7 +66,7 @@ class ResponseReader:
         try:
             if not self.is_lenient:
                 self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             if self._header_size > MAX_HEAD_BYTES or self._parts > MAX_PARTS:
                 raise ResponseTooLarge from None
             if (self.head.done() and not self.is_early_success) or not STATUS_LINE.match(self._received):

@@ -66,7 +66,7 @@ class Requester(NamedTuple):
     tenant: str
     timeouts: tuple[asyncio.Timeout, ...] = ()
 
-    def within(self, timeout: asyncio.Timeout) -> "Requester":
+    def within(self, timeout: asyncio.Timeout) -> Requester:
         """Add a timeout."""
         return Requester(self.tenant, (*self.timeouts, timeout))
 

@@ -113,7 +113,7 @@ class _TlsSocket(ssl.SSLSocket):
 class _Handshake:
     """A connection that runs a TLS handshake, or waits to do so."""
 
-    connection: "Connection"
+    connection: Connection
     key: tuple[int, str]  # The group and the URL.
     aborted: threading.Event
     addresses: deque[str]
@@ -257,7 +257,7 @@ class Connection:
         try:
             with system.blocking_sigpipe():  # All reads and writes have a deadline.
                 yield on_progress
-        except (OSError, http.client.HTTPException, RequestLost):
+        except OSError, http.client.HTTPException, RequestLost:
             if time.monotonic() < deadline_s:
                 raise
         finally:

@@ -239,10 +239,10 @@ class Session:
     def switch_credential(self, refused: str) -> None:
         """Change to another known credential, if there is one."""
 
-    def recover_credential(self, http: "HttpClient") -> None:
+    def recover_credential(self, http: HttpClient) -> None:
         """Ask for a new credential after all known ones were refused."""
 
-    def check_credential(self, http: "HttpClient", doubted: str, status: int) -> None:
+    def check_credential(self, http: HttpClient, doubted: str, status: int) -> None:
         """Look for a credential that works, after a response that may hide the service's 401."""
 
 

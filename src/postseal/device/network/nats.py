@@ -131,7 +131,7 @@ class NatsClient(HttpClient):
         with system.blocking_sigpipe(), ThreadPoolExecutor(1) as thread:
             try:
                 reply = thread.submit(lambda: asyncio.run(self._watch(self._publish(exchange, message)))).result()
-            except (KeyboardInterrupt, SystemExit):
+            except KeyboardInterrupt, SystemExit:
                 self.connection.aborted.set()
                 raise
         if reply is None:

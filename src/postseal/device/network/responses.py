@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
 from functools import partial
 from http import HTTPStatus
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -32,7 +32,6 @@ CHANGED_HEADERS: Final[dict[str, str]] = {  # The client always sends these head
     Reason.UNSUPPORTED_MEDIA_TYPE: "Content-Type header",
 }
 
-T = TypeVar("T")
 Unsigned = Annotated[int, msgspec.Meta(ge=0, le=MAX_INTEGER)]
 
 
@@ -63,21 +62,21 @@ class Response:
         """The reason for a refusal, or an empty string."""
         return self.problem.reason if self.problem else ""
 
-    def read(self, schema: type[T], matches: Callable[[T], bool] = lambda _: True) -> T:
+    def read[T](self, schema: type[T], matches: Callable[[T], bool] = lambda _: True) -> T:
         """Decode one JSON document. Raises Unreachable for a refusal or an unexpected body.
 
         `matches` compares the document with the request, because a gateway's own response can fit the schema.
         """
         return self._decode([self.body], schema, lambda documents: matches(documents[0]))[0]
 
-    def read_lines(self, schema: type[T], count: int, matches: Callable[[list[T]], bool]) -> list[T]:
+    def read_lines[T](self, schema: type[T], count: int, matches: Callable[[list[T]], bool]) -> list[T]:
         """Decode exactly `count` documents, one per line. Raises like `read`."""
         documents = self.body.removesuffix(b"\n").split(b"\n", count)
         if not self.problem and len(documents) != count:
             raise self._reject()
         return self._decode(documents, schema, matches)
 
-    def _decode(self, documents: list[bytes], schema: type[T], matches: Callable[[list[T]], bool]) -> list[T]:
+    def _decode[T](self, documents: list[bytes], schema: type[T], matches: Callable[[list[T]], bool]) -> list[T]:
         if self.reason in (Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT):
             advice = f"{RETRIES} ask the service's operator to raise max_payload_bytes."
             if self.reason == Reason.REQUEST_TIMEOUT:
@@ -99,7 +98,7 @@ class Response:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
         except msgspec.ValidationError:
             raise self._reject(" If the service is newer than this client, update the client.") from None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise self._reject() from None
         if not matches(decoded):
             raise self._reject()

@@ -260,7 +260,7 @@ class Dispatcher:
         """Raise unless the result of another command can be stored."""
         try:
             self._store.require_writable()
-        except (OutboxFull, HomeUnusable):
+        except OutboxFull, HomeUnusable:
             with holding(call.lock):
                 if not self._results.is_writable():
                     raise  # A command that cannot be recorded could run again.

@@ -98,7 +98,7 @@ class _Call(Handling):
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     # The lambda looks up the class late, because gevent may replace it after this import.
-    ended: "queue.SimpleQueue[_Ended]" = field(default_factory=lambda: queue.SimpleQueue())  # noqa: PLW0108
+    ended: queue.SimpleQueue[_Ended] = field(default_factory=lambda: queue.SimpleQueue())  # noqa: PLW0108
     errors: dict[str, Unreachable] = field(default_factory=dict[str, Unreachable])  # Without threads, by project.
 
 

@@ -74,7 +74,7 @@ class Result(msgspec.Struct, frozen=True):
         data = {name: value for name, value in self.event.data.items() if name in ("command", "status")}
         return replace(self.event, data=data | {"code": "result_lost"})
 
-    def make_substitute(self, *, is_dropped: bool) -> "Result":
+    def make_substitute(self, *, is_dropped: bool) -> Result:
         """Return the record that the command has run, without the value."""
         return msgspec.structs.replace(self, event=self.lost_event, is_substitute=True, is_dropped=is_dropped)
 

@@ -241,7 +241,7 @@ class EventWriter:
             stored = decode_payload(raw)
             data, event_id, route = stored["data"], stored["eventId"], stored["route"]
             is_same_key = (route["project"], stored["idempotencyKey"]) == (project, key)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise Damaged from None
         if not is_same_key:  # The index points to another event.
             raise Damaged

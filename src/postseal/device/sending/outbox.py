@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
-from typing import Any, Final, Literal, TypeVar, get_args
+from typing import Any, Final, Literal, get_args
 
 import msgspec
 
@@ -48,7 +48,6 @@ INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
 RESTORED: Final = "service_restored"
 """Blocks a project that the device has left, until the device has checked its events with the restored service."""
 
-T = TypeVar("T")
 State = Literal["pending", "acknowledged", "rejected"]
 Ranges = Sequence[tuple[int, int]]  # Inclusive ranges of sequences.
 
@@ -108,7 +107,7 @@ _EVICTABLE: Final = f"""
 _EVICTABLE_IN_PROJECT: Final = f"{_SIZED} WHERE state = 'acknowledged' AND project = :project ORDER BY sequence"
 
 
-def _take_step(items: Iterable[T], size_of: Callable[[T], int]) -> list[T]:
+def _take_step[T](items: Iterable[T], size_of: Callable[[T], int]) -> list[T]:
     """Return the first items that have STEP_BYTES together, or only the first item if it is larger."""
     step, total = list[T](), 0
     for item in items:
@@ -136,7 +135,7 @@ class Outbox:
         # By project: the service's highest sequence, for conflicts that could not be stored.
         self._unstored_conflicts: dict[str, float] = {}
 
-    def _run(
+    def _run[T](
         self, begin: Callable[[], AbstractContextManager[sqlite3.Connection]], work: Callable[[EventWriter], T]
     ) -> T:
         """Run `work` in a transaction. For each key that it needs from a keyring, roll back, wait, and start again."""

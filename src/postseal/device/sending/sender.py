@@ -133,7 +133,7 @@ class SyncReport:
         """The number of events with a final verdict."""
         return self.acknowledged + self.rejected
 
-    def add(self, other: "SyncReport") -> None:
+    def add(self, other: SyncReport) -> None:
         """Add the counts of what `other` did."""
         self.acknowledged += other.acknowledged
         self.rejected += other.rejected
@@ -177,7 +177,7 @@ class Job:
 
     http: HttpClient
     renewer: Renewer
-    queue: list["Job"]  # The jobs of this sync that take turns. The first one is sending.
+    queue: list[Job]  # The jobs of this sync that take turns. The first one is sending.
     progress_s: float  # The start of the job, or the last verdict that settled an event.
     report: SyncReport = field(default_factory=SyncReport)
     stop: threading.Event = field(default_factory=threading.Event)
@@ -558,7 +558,7 @@ class Sender:
                     condition_log.warning("%s: resending %d events that the service has lost", project, lost)
                     if closed := self._outbox.count_acknowledged(project, remote.replay_floor):
                         log.warning("%s: %s", project, EVENTS_CLOSED % closed)
-            except (OutboxFull, HomeUnusable):
+            except OutboxFull, HomeUnusable:
                 self._note_loss(stream, remote)
                 raise
             # Record a loss before fillers hide it. `outbox drop` leaves gaps on purpose, and a repair counts its own.

@@ -158,7 +158,7 @@ class Conditions:
             raw = self._file(subject).read_bytes()
             if any(raw) or not 0 < len(raw) <= len(SPARSE_CODES):
                 return _mark_foreign_pids(msgspec.json.decode(raw, type=Condition))
-        except (FileNotFoundError, ValueError):  # After a power cut, the next attempt reports the condition again.
+        except FileNotFoundError, ValueError:  # After a power cut, the next attempt reports the condition again.
             return None
         except OSError as error:
             if error.errno == errno.EMFILE:  # The file may not even exist.

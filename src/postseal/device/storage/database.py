@@ -358,7 +358,7 @@ def is_intact(database: sqlite3.Connection) -> bool:
     try:
         [result] = database.execute("PRAGMA integrity_check(1)").fetchone()
         return result == "ok" and has_our_schema(database)
-    except (sqlite3.DatabaseError, UnicodeDecodeError):
+    except sqlite3.DatabaseError, UnicodeDecodeError:
         return False
 
 

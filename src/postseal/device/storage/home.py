@@ -81,7 +81,7 @@ class Home:
         owners = [each.owner for each in list_activities(self.root) if each.activity == "receiving"]
         return {TENANT_VARIABLE: f"{msgspec.json.encode(owners[0]).decode()} {self.root}"} if owners else {}
 
-    def find_exported_owner(self) -> "Owner | None":
+    def find_exported_owner(self) -> Owner | None:
         """Return the owner that a parent process has exported for this home."""
         encoded, _, folder = os.environ.get(TENANT_VARIABLE, "").partition(" ")
         with suppress(ValueError):
@@ -230,7 +230,7 @@ class Home:
         elif (wait_s := self._gives_way_until_s - time.monotonic()) > 0:
             stop.wait(wait_s)
 
-    def find_stuck(self, pending_age_s: float = 0) -> Generator["Condition"]:
+    def find_stuck(self, pending_age_s: float = 0) -> Generator[Condition]:
         """Describe the processes that hold a lock, and are suspended or seem to hang. They cannot report that."""
         is_idle, reported = _is_idle(self.progress), self.conditions.get("receiving")
         # Busy handlers can keep the `receiving` lock forever. That matters only if events or another receiver wait.
@@ -254,7 +254,7 @@ class Home:
             text = f"database: process {pid} was suspended while it used {self.database}"
             yield Condition("database", "stuck", text, f"Resume it with `kill -CONT {pid}`, or end it.")
 
-    def _find_pause(self) -> Generator["Condition"]:
+    def _find_pause(self) -> Generator[Condition]:
         """Describe a process that has been in `pause_syncing` for a while."""
         lock = FileLock(self.root / "reconfiguring")
         if lock.is_held() and lock.holder_pid and time.monotonic() - lock.held_since_s > PAUSE_NOTICE_S:
@@ -262,7 +262,7 @@ class Home:
             advice = "See its output. It may wait for the service, or for the unlock dialog of the system's keyring."
             yield Condition("sending", "reconfiguring", problem, advice)
 
-    def _explain_holder(self, lock: "FileLock", activity: str, *, may_hang: bool) -> Unreachable | None:
+    def _explain_holder(self, lock: FileLock, activity: str, *, may_hang: bool) -> Unreachable | None:
         if system.is_suspended(pid := lock.holder_pid):
             problem = f"process {pid} of this device was suspended while {activity}"
             return Unreachable(problem, advice=f"Resume it with `kill -CONT {pid}`, or end it.", code="stuck")

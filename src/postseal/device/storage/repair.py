@@ -528,7 +528,7 @@ class _Copier:
         for offset in _find_cells(page):  # A free page has none, because `secure_delete` empties it.
             try:
                 rowid, values = _read_cell(page, offset, read)
-            except (LookupError, ValueError, struct.error):  # The cell is damaged.
+            except LookupError, ValueError, struct.error:  # The cell is damaged.
                 continue
             for table, columns in self._tables.items():
                 if (row := _match_row(columns, rowid, values)) and (table != "events" or self._is_intact(row)):
@@ -539,7 +539,7 @@ class _Copier:
         try:
             payload = msgspec.json.decode(raw := event["payload"], type=Row)
             signed = (payload["route"]["project"], payload["sequence"], payload["idempotencyKey"])
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return False
         # An acknowledged repeat has a negated sequence. See `EventWriter.settle`.
         sequence = abs(event["sequence"]) if event["state"] == "acknowledged" else event["sequence"]

@@ -21,7 +21,7 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
 from pathlib import Path
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from postseal.device import system
@@ -90,13 +90,11 @@ CHECKPOINT_RETRY_S: Final = 60.0  # After each failure, the next durable transac
 WAL_SAFE, WAL_IN_DOUBT, WAL_FAILED = range(3)
 WAL_INDEX_ERRORS: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY}
 WRITING: Final = "writing the database"  # The subject of a condition.
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _deferring_log: Final = interruptible(defer_records)
 
 
-def retry_repaired(function: Callable[P, T]) -> Callable[P, T]:
+def retry_repaired[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Run the function again if it triggered a repair. The failed transaction wrote nothing."""
 
     @wraps(function)
