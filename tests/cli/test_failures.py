@@ -318,7 +318,7 @@ def test_a_misplaced_secret_is_not_echoed(command: tuple[str, ...]) -> None:
         pytest.param(("device", "status"), "utf-8", id="argparse argument"),
         pytest.param((), "utf-8", id="typer command"),
         pytest.param(("device", "outbox"), "ascii", id="argparse command"),
-        pytest.param(("serve", "--port"), "ascii", id="typer value"),
+        pytest.param(("verify", "--signatures"), "ascii", id="typer value"),
     ],
 )
 def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encoding: str) -> None:
@@ -342,6 +342,10 @@ def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encod
     ran = subprocess.run([POSTSEAL, *command, *misplaced], capture_output=True, text=True, check=False, env=environment)
     assert (ran.returncode, "***" in ran.stderr) == (2, True)
     assert "c4nary" not in ran.stderr
+
+
+def test_a_wrong_choice_lists_the_choices(cli: Cli) -> None:
+    assert "Invalid value for '--signatures': 'x' is not one of 'all'," in cli("verify", "--signatures", "x").text
 
 
 def test_json_in_an_argument_is_not_taken_for_a_login(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,8 +31,8 @@ from postseal.wire.envelope import KEYID
 DATABASE_VARIABLES = ("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR")
 FULL_DISK_BYTES = 32 << 20  # Two WAL segments. PostgreSQL deletes a segment that it could not complete.
 
-TenantName = Annotated[str, Argument(metavar="TENANT", help="The tenant.", show_default=False)]
-ProjectName = Annotated[str, Argument(metavar="PROJECT", help="The project.", show_default=False)]
+TenantName = Annotated[str, Argument(metavar="TENANT", description="The tenant.", show_default=False)]
+ProjectName = Annotated[str, Argument(metavar="PROJECT", description="The project.", show_default=False)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,12 +112,15 @@ def _warn_of_full_disk(home: Path) -> None:
 
 def open_session(
     *,
-    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
-    data_dir: Annotated[str | None, Option(metavar="FOLDER", help="Data directory of the embedded database.")] = None,
-    database_url: Annotated[
-        str | None, Option(metavar="URL", help="External PostgreSQL. Use POSTSEAL_DATABASE_URL if it has a password.")
+    as_json: Annotated[bool, Option("--json", description="Print JSON.")] = False,
+    data_dir: Annotated[
+        str | None, Option(metavar="FOLDER", description="Data directory of the embedded database.")
     ] = None,
-    config: Annotated[Path | None, Option(metavar="FILE", help="Settings in a TOML file.")] = None,
+    database_url: Annotated[
+        str | None,
+        Option(metavar="URL", description="External PostgreSQL. Use POSTSEAL_DATABASE_URL if it has a password."),
+    ] = None,
+    config: Annotated[Path | None, Option(metavar="FILE", description="Settings in a TOML file.")] = None,
 ) -> Session:
     """Build a session from the common options, the environment and the settings file."""
     overrides = {"data_dir": data_dir, "database_url": database_url}

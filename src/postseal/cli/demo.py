@@ -77,8 +77,8 @@ class Client:
 @one_line_errors()
 def demo(
     *,
-    once: Annotated[bool, Option("--once", help="Exit after the last step.")] = False,
-    port: Annotated[int, Option(min=0, max=65_535, help="Port to listen on; 0 picks a free port.")] = 0,
+    once: Annotated[bool, Option("--once", description="Exit after the last step.")] = False,
+    port: Annotated[int, Option(ge=0, le=65_535, description="Port to listen on; 0 picks a free port.")] = 0,
 ) -> None:
     """Start everything and send real signed envelopes."""
     for number in list_stop_signals():

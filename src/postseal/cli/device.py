@@ -19,8 +19,10 @@ from postseal.registry.operation import Operator
 from postseal.wire import ed25519
 from postseal.wire.proofs import sign_proof
 
-Account = Annotated[str | None, Option(metavar="ACCOUNT", help="The account of a new device; by default its own id.")]
-AddKey = Annotated[bool, Option("--add-key", help="Enrol a device again. Name all of its projects.")]
+Account = Annotated[
+    str | None, Option(metavar="ACCOUNT", description="The account of a new device; by default its own id.")
+]
+AddKey = Annotated[bool, Option("--add-key", description="Enrol a device again. Name all of its projects.")]
 
 app = Typer()
 
@@ -29,11 +31,11 @@ app = Typer()
 def enroll(
     session: Session,
     tenant: TenantName,
-    device: Annotated[str, Argument(metavar="DEVICE", help="The device.")],
-    project: Annotated[list[str], Option("--project", metavar="PROJECT", help="A project. Can be repeated.")],
+    device: Annotated[str, Argument(metavar="DEVICE", description="The device.")],
+    project: Annotated[list[str], Option("--project", metavar="PROJECT", description="A project. Can be repeated.")],
     *,
-    generate: Annotated[bool, Option("--generate", help="Generate the key on this machine. Required.")] = False,
-    key_out: Annotated[Path, Option(metavar="FILE", help="New file for the private key.", show_default=False)],
+    generate: Annotated[bool, Option("--generate", description="Generate the key on this machine. Required.")] = False,
+    key_out: Annotated[Path, Option(metavar="FILE", description="New file for the private key.", show_default=False)],
     account: Account = None,
     add_key: AddKey = False,
 ) -> None:

@@ -24,18 +24,24 @@ app = Typer()
 def receive(
     *,
     keys: Annotated[
-        str, Option(metavar="FILE|URL", help="The tenant's key set (/v1/keys). A URL is sent ECHO_AUTHORIZATION.")
+        str,
+        Option(metavar="FILE|URL", description="The tenant's key set (/v1/keys). A URL is sent ECHO_AUTHORIZATION."),
     ],
-    secret: Annotated[Path | None, Option(metavar="FILE", help="File with the whsec_ secret; or ECHO_SECRET.")] = None,
-    public_key: Annotated[str | None, Option(metavar="whpk_…", help="The destination's public key.")] = None,
-    host: Annotated[str, Option(metavar="ADDRESS", parser=parse_text, help="Address to listen on.")] = "127.0.0.1",
-    port: Annotated[int, Option(min=0, max=65_535, help="Port to listen on; 0 picks a free port.")] = 0,
-    audience: Annotated[str | None, Option(metavar="DESTINATION", help="Accept only this destination.")] = None,
-    kinds: Annotated[
-        Path | None, Option(metavar="FOLDER", parser=parse_folder, help="Check custom kinds against these schemas.")
+    secret: Annotated[
+        Path | None, Option(metavar="FILE", description="File with the whsec_ secret; or ECHO_SECRET.")
     ] = None,
-    fail_first: Annotated[int, Option(min=0, max=100, help="Fail this many attempts of each delivery.")] = 0,
-    as_json: Annotated[bool, Option("--json", help="Print one JSON object per line.")] = False,
+    public_key: Annotated[str | None, Option(metavar="whpk_…", description="The destination's public key.")] = None,
+    host: Annotated[
+        str, Option(metavar="ADDRESS", parser=parse_text, description="Address to listen on.")
+    ] = "127.0.0.1",
+    port: Annotated[int, Option(ge=0, le=65_535, description="Port to listen on; 0 picks a free port.")] = 0,
+    audience: Annotated[str | None, Option(metavar="DESTINATION", description="Accept only this destination.")] = None,
+    kinds: Annotated[
+        Path | None,
+        Option(metavar="FOLDER", parser=parse_folder, description="Check custom kinds against these schemas."),
+    ] = None,
+    fail_first: Annotated[int, Option(ge=0, le=100, description="Fail this many attempts of each delivery.")] = 0,
+    as_json: Annotated[bool, Option("--json", description="Print one JSON object per line.")] = False,
 ) -> None:
     """Receive deliveries and check their signatures, until interrupted."""
     shared = secret.read_text("utf-8-sig", "replace") if secret else os.environ.get("ECHO_SECRET")

@@ -21,17 +21,17 @@ app = Typer()
 @app.command()
 @one_line_errors()
 def seal(
-    tenant: Annotated[str, Argument(metavar="TENANT", help="The tenant.")],
-    project: Annotated[str, Argument(metavar="PROJECT", help="The project.")],
-    device: Annotated[str, Argument(metavar="DEVICE", help="The device; with --delivery, the destination.")],
-    sequence: Annotated[int, Argument(min=1, metavar="SEQUENCE", help="The stream's next sequence.")],
+    tenant: Annotated[str, Argument(metavar="TENANT", description="The tenant.")],
+    project: Annotated[str, Argument(metavar="PROJECT", description="The project.")],
+    device: Annotated[str, Argument(metavar="DEVICE", description="The device; with --delivery, the destination.")],
+    sequence: Annotated[int, Argument(ge=1, metavar="SEQUENCE", description="The stream's next sequence.")],
     *,
-    key: Annotated[Path, Option(metavar="FILE", help="The private key, PKCS#8 PEM.", show_default=False)],
-    data: Annotated[str | None, Option(metavar="JSON", help="The event's data; by default a heartbeat.")] = None,
-    event_id: Annotated[str | None, Option(metavar="UUID", help="Default: random.")] = None,
-    idempotency_key: Annotated[str | None, Option(metavar="KEY", help="Default: random.")] = None,
+    key: Annotated[Path, Option(metavar="FILE", description="The private key, PKCS#8 PEM.", show_default=False)],
+    data: Annotated[str | None, Option(metavar="JSON", description="The event's data; by default a heartbeat.")] = None,
+    event_id: Annotated[str | None, Option(metavar="UUID", description="Default: random.")] = None,
+    idempotency_key: Annotated[str | None, Option(metavar="KEY", description="Default: random.")] = None,
     delivery: Annotated[
-        bool, Option("--delivery", help="Sign a delivery. The key must be one of the tenant's signing keys.")
+        bool, Option("--delivery", description="Sign a delivery. The key must be one of the tenant's signing keys.")
     ] = False,
 ) -> None:
     """Sign an event or a delivery and print its envelope."""
@@ -60,9 +60,9 @@ def seal(
 @app.command("open")
 @one_line_errors()
 def open_envelope(
-    file: Annotated[Path | None, Argument(metavar="[FILE]", help="Default: standard input.")] = None,
+    file: Annotated[Path | None, Argument(metavar="[FILE]", description="Default: standard input.")] = None,
     *,
-    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
+    as_json: Annotated[bool, Option("--json", description="Print JSON.")] = False,
 ) -> None:
     """Print an envelope without verifying its signature."""
     body = (sys.stdin.buffer.read() if file is None else file.read_bytes()).rstrip(b"\n")

@@ -42,22 +42,24 @@ def tail(
     project: ProjectName,
     *,
     device: Annotated[
-        str | None, Option("--device", metavar="DEVICE", parser=parse_text, help="Only this device.")
+        str | None, Option("--device", metavar="DEVICE", parser=parse_text, description="Only this device.")
     ] = None,
     kind: Annotated[
-        str | None, Option("--kind", metavar="KIND", parser=parse_text, help="Only events of this kind.")
+        str | None, Option("--kind", metavar="KIND", parser=parse_text, description="Only events of this kind.")
     ] = None,
-    after: Annotated[int, Option(metavar="POSITION", min=0, max=MAX_INTEGER, help="Start after this position.")] = 0,
+    after: Annotated[
+        int, Option(metavar="POSITION", ge=0, le=MAX_INTEGER, description="Start after this position.")
+    ] = 0,
     check: Annotated[
-        str, Option("--check", metavar="CHECK", help="The `check` of the item at --after. It detects a restore.")
+        str, Option("--check", metavar="CHECK", description="The `check` of the item at --after. It detects a restore.")
     ] = "",
-    last: Annotated[int | None, Option(metavar="N", min=0, help="Start N positions before the end.")] = None,
-    follow: Annotated[bool, Option("--follow", help="Keep printing new events until interrupted.")] = False,
+    last: Annotated[int | None, Option(metavar="N", ge=0, description="Start N positions before the end.")] = None,
+    follow: Annotated[bool, Option("--follow", description="Keep printing new events until interrupted.")] = False,
     url: Annotated[
-        str | None, Option("--url", "--service-url", metavar="URL", help="Use this service, not the database.")
+        str | None, Option("--url", "--service-url", metavar="URL", description="Use this service, not the database.")
     ] = None,
     credential_file: Annotated[
-        Path | None, Option(metavar="FILE", help="A consumer's credential. Default: POSTSEAL_CREDENTIAL.")
+        Path | None, Option(metavar="FILE", description="A consumer's credential. Default: POSTSEAL_CREDENTIAL.")
     ] = None,
 ) -> None:
     """Print a project's events. A line has position, time, device, sequence, kind and data.

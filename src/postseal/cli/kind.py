@@ -16,8 +16,10 @@ app = Typer()
 @app.command()
 @one_line_errors()
 def infer(
-    examples: Annotated[list[str], Argument(metavar="JSON...", help="The data of one or more events.")],
-    kind: Annotated[str, Option(metavar="NAME", help="The kind's name, unless the data has one.")] = DEFAULT_KIND,
+    examples: Annotated[list[str], Argument(metavar="JSON...", description="The data of one or more events.")],
+    kind: Annotated[
+        str, Option(metavar="NAME", description="The kind's name, unless the data has one.")
+    ] = DEFAULT_KIND,
 ) -> None:
     """Print a schema for example data. Edit it, and pass it to `kind put`."""
     if not CUSTOM_KIND.fullmatch(kind):

@@ -271,46 +271,49 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
     for name, field in {name: field for usage in usages for name, field in usage.arguments.items()}.items():
         kind, attributes = _typer_type(field)
         if any(name == usage.repeated for usage in usages):
-            kind, attributes["help"] = list[str], f"{field.description} Name one or more."
+            kind, attributes["description"] = list[str], f"{field.description} Name one or more."
         yield declare(name, kind, Argument(**attributes))
     options = {name: field for usage in usages for name, field in usage.options.items()}
     for name, field in options.items():
         kind, attributes = _typer_type(field)
         yield declare(name, kind, Option(_option(field), **attributes))
     for name, description in {name: each for usage in usages for name, each in usage.flags.items()}.items():
-        yield declare(name, bool, Option(f"--{name.replace('_', '-')}", help=description))
+        yield declare(name, bool, Option(f"--{name.replace('_', '-')}", description=description))
     if any(usage.operation.confirm for usage in usages):
-        yield declare("yes", bool, Option("--yes", help="Do not ask for confirmation."))
+        yield declare("yes", bool, Option("--yes", description="Do not ask for confirmation."))
     if any(usage.operation.progress for usage in usages):
-        yield declare("wait_s", int, Option("--wait", metavar="SECONDS", min=1, help="Wait for the result."))
+        yield declare("wait_s", int, Option("--wait", metavar="SECONDS", ge=1, description="Wait for the result."))
     if any(usage.operation.paths for usage in usages):
         names = ["--service-url"] if "url" in options else ["--url", "--service-url"]
         if "url" in options:
             description = "Short for --webhook-url. Together with --webhook-url, short for --service-url."
-            yield declare("either_url", str, Option("--url", metavar="URL", help=description))
+            yield declare("either_url", str, Option("--url", metavar="URL", description=description))
         description = "Use this service, not the database."
-        yield declare("service_url", str, Option(*names, metavar="URL", help=description))
+        yield declare("service_url", str, Option(*names, metavar="URL", description=description))
         description = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
-        yield declare("credential_file", Path, Option("--credential-file", metavar="FILE", help=description))
+        yield declare("credential_file", Path, Option("--credential-file", metavar="FILE", description=description))
 
 
 def _typer_type(field: Field) -> tuple[Any, dict[str, Any]]:
     """Return a field's type and the attributes of its Argument or Option."""
     has_default = not field.is_required and field.default and not field.parse
-    plain = {"help": field.description + (f" Default: {field.default}." if has_default else ""), "show_default": False}
+    plain = {
+        "description": field.description + (f" Default: {field.default}." if has_default else ""),
+        "show_default": False,
+    }
     named = plain | {"metavar": _metavar(field)}
     literal: Any = Literal
     match None if field.parse else field.type:
         case inspect.BoolType():
             return bool, plain
         case inspect.IntType(ge=lowest, le=highest):
-            return int, named | {"min": lowest, "max": highest}
+            return int, named | {"ge": lowest, "le": highest}
         case inspect.LiteralType(values=values):
             return literal[values], plain
         case inspect.EnumType(cls=enum):
             return enum, plain
         case inspect.ListType():
-            return list[str], named | {"help": f"{field.description} Repeat the option for each."}
+            return list[str], named | {"description": f"{field.description} Repeat the option for each."}
         case _:
             return str, named
 

@@ -98,7 +98,11 @@ class _Command(TyperCommand):
         for each, count in Counter(given).items():
             if count > 1 and isinstance(each, TyperOption) and not (each.multiple or each.is_flag):
                 ctx.fail(f"{each.opts[0]} {REPEATED_OPTION}")
-        return super().parse_args(ctx, args)
+        try:
+            return super().parse_args(ctx, args)
+        except BadParameter as error:
+            error.message = error.message.removeprefix("Value error, ")  # Typer's validator, pydantic, adds this.
+            raise
 
 
 def parse_text(text: str) -> str:
@@ -127,7 +131,7 @@ def program(arguments: Sequence[str]) -> Typer:
     named = next((word for word in arguments if not word.startswith("-")), None)
     app = Typer(
         name="postseal",
-        help="Durable signed messaging between devices and a hosted control plane, on PostgreSQL.",
+        description="Durable signed messaging between devices and a hosted control plane, on PostgreSQL.",
         no_args_is_help=True,
         add_completion=False,
         rich_markup_mode=None,
@@ -140,10 +144,10 @@ def program(arguments: Sequence[str]) -> Typer:
             commands = _commands(MODULES.get(name, name))
             app.registered_commands += [command for command in commands.registered_commands if command.name == name]
         else:
-            app.command(name, help=text)(_only_listed)
+            app.command(name, description=text)(_only_listed)
     for name, text in NOUNS.items():
         commands = _commands(name) if name == named else Typer()
-        app.add_typer(commands, name=name, cls=_Group, help=text, no_args_is_help=True)
+        app.add_typer(commands, name=name, cls=_Group, description=text, no_args_is_help=True)
     return app
 
 
@@ -164,5 +168,7 @@ def _only_listed() -> None:
     """Stand in for a command that appears only in the help."""
 
 
-def _program_options(*, _version: Annotated[bool, Option("--version", help="Print the version.")] = False) -> None:
+def _program_options(
+    *, _version: Annotated[bool, Option("--version", description="Print the version.")] = False
+) -> None:
     """Declare the top-level options."""

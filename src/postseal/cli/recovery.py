@@ -67,7 +67,7 @@ app = Typer()
 def backup_database(
     session: Session,
     *,
-    to: Annotated[Path, Option(metavar="FOLDER", parser=parse_folder, help="New folder for the archive.")],
+    to: Annotated[Path, Option(metavar="FOLDER", parser=parse_folder, description="New folder for the archive.")],
 ) -> None:
     """Write an archive of the database while the service runs. Key and password files are not included.
 
@@ -116,11 +116,14 @@ def restore_database(
     session: Session,
     *,
     archive: Annotated[
-        Path, Option("--from", metavar="FOLDER", parser=parse_folder, help="The archive that `backup` wrote.")
+        Path, Option("--from", metavar="FOLDER", parser=parse_folder, description="The archive that `backup` wrote.")
     ],
-    sha256: Annotated[str | None, Option(help="The SHA-256 that `backup` printed. Refuse any other archive.")] = None,
+    sha256: Annotated[
+        str | None, Option(description="The SHA-256 that `backup` printed. Refuse any other archive.")
+    ] = None,
     allow_violations: Annotated[
-        bool, Option("--allow-violations", help="Restore even if `verify` finds violations. The exit code is then 3.")
+        bool,
+        Option("--allow-violations", description="Restore even if `verify` finds violations. The exit code is then 3."),
     ] = False,
 ) -> None:
     """Restore an archive into an unused database and verify it. All rows are restored or none."""
@@ -174,11 +177,11 @@ def archive_events(
         Option(
             metavar="LOCATION",
             parser=parse_location,
-            help="A folder or s3://BUCKET/PREFIX. Use the same one each time.",
+            description="A folder or s3://BUCKET/PREFIX. Use the same one each time.",
         ),
     ],
-    older_than_days: Annotated[int, Option(min=1, max=36_500, metavar="DAYS", help="The minimum age.")],
-    tenant: Annotated[str | None, Option(metavar="NAME", help="Only this tenant.")] = None,
+    older_than_days: Annotated[int, Option(ge=1, le=36_500, metavar="DAYS", description="The minimum age.")],
+    tenant: Annotated[str | None, Option(metavar="NAME", description="Only this tenant.")] = None,
 ) -> None:
     """Move the identities and audit events of old envelopes to files while the service runs."""
     from postseal.recovery.archive import archive, open_storage
@@ -205,10 +208,10 @@ def verify_database(
     session: Session,
     *,
     signatures: Annotated[
-        Literal["all", "sample", "none"], Option(help="Signatures to check; a sample is 1%.")
+        Literal["all", "sample", "none"], Option(description="Signatures to check; a sample is 1%.")
     ] = "all",
     archive: Annotated[
-        str | None, Option(metavar="LOCATION", help="Also check the folder or S3 URL that `archive` wrote to.")
+        str | None, Option(metavar="LOCATION", description="Also check the folder or S3 URL that `archive` wrote to.")
     ] = None,
 ) -> None:
     """Check the database's invariants without changing anything. Exits with 1 if there are violations."""
@@ -294,10 +297,14 @@ def recover_database(
     *,
     since: Annotated[
         datetime | None,
-        Option(metavar="TIME", parser=_parse_time, help="List streams quiet since TIME. Default: the last restore."),
+        Option(
+            metavar="TIME", parser=_parse_time, description="List streams quiet since TIME. Default: the last restore."
+        ),
     ] = None,
-    skip: Annotated[bool, Option("--skip", help="Record a restore of files, so that sequences skip ahead.")] = False,
-    dry_run: Annotated[bool, Option("--dry-run", help="Change nothing.")] = False,
+    skip: Annotated[
+        bool, Option("--skip", description="Record a restore of files, so that sequences skip ahead.")
+    ] = False,
+    dry_run: Annotated[bool, Option("--dry-run", description="Change nothing.")] = False,
 ) -> None:
     """Report leases, dead letters and gaps, and release expired leases."""
     from postseal.recovery.recover import Listed, Recovery, recover
@@ -358,19 +365,26 @@ def _print_section(title: str, section: Record, columns: tuple[str, ...] = ()) -
 def migrate(
     session: Session,
     *,
-    plan: Annotated[bool, Option("--plan", help="Only show what would be applied.")] = False,
+    plan: Annotated[bool, Option("--plan", description="Only show what would be applied.")] = False,
     new_passwords: Annotated[
-        bool, Option("--new-passwords", help="Replace the passwords of the service's roles, and reset their settings.")
+        bool,
+        Option(
+            "--new-passwords", description="Replace the passwords of the service's roles, and reset their settings."
+        ),
     ] = False,
     new_deployment_key: Annotated[
         bool,
-        Option("--new-deployment-key", help="Replace a lost deployment key. Push destinations then need new secrets."),
+        Option(
+            "--new-deployment-key",
+            description="Replace a lost deployment key. Push destinations then need new secrets.",
+        ),
     ] = False,
     advance_ids: Annotated[
-        bool, Option("--advance-ids", help="Advance the id sequences that `verify` reports as numbers_behind.")
+        bool, Option("--advance-ids", description="Advance the id sequences that `verify` reports as numbers_behind.")
     ] = False,
     cell: Annotated[
-        int | None, Option(min=0, max=4095, metavar="NUMBER", help="Number a new cell, so that tenants can move to it.")
+        int | None,
+        Option(ge=0, le=4095, metavar="NUMBER", description="Number a new cell, so that tenants can move to it."),
     ] = None,
 ) -> None:
     """Apply pending migrations and restore missing grants, as the database's owner.

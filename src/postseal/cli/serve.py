@@ -64,12 +64,16 @@ _log = structlog.get_logger()
 def serve(
     session: Session,
     *,
-    host: Annotated[str | None, Option(metavar="ADDRESS", parser=parse_text, help="Address to listen on.")] = None,
-    port: Annotated[int | None, Option(min=0, max=MAX_PORT, help="Port to listen on; 0 takes a free one.")] = None,
-    processes: Annotated[int, Option(min=1, max=MAX_PROCESSES, help="Number of server processes.")] = 1,
-    nats: Annotated[str | None, Option(metavar="URL", help="Also receive and deliver through NATS.")] = None,
-    no_worker: Annotated[bool, Option("--no-worker", help="Do not deliver; run `postseal worker`.")] = False,
-    no_sweep: Annotated[bool, Option("--no-sweep", help="Do not delete expired data; run `postseal sweep`.")] = False,
+    host: Annotated[
+        str | None, Option(metavar="ADDRESS", parser=parse_text, description="Address to listen on.")
+    ] = None,
+    port: Annotated[int | None, Option(ge=0, le=MAX_PORT, description="Port to listen on; 0 takes a free one.")] = None,
+    processes: Annotated[int, Option(ge=1, le=MAX_PROCESSES, description="Number of server processes.")] = 1,
+    nats: Annotated[str | None, Option(metavar="URL", description="Also receive and deliver through NATS.")] = None,
+    no_worker: Annotated[bool, Option("--no-worker", description="Do not deliver; run `postseal worker`.")] = False,
+    no_sweep: Annotated[
+        bool, Option("--no-sweep", description="Do not delete expired data; run `postseal sweep`.")
+    ] = False,
 ) -> None:
     """Run the service until it is stopped."""
     from postseal.cli.supervisor import Supervisor, run
@@ -126,7 +130,7 @@ def serve(
 def worker(
     session: Session,
     *,
-    once: Annotated[bool, Option("--once", help="Process one batch of one tenant and exit.")] = False,
+    once: Annotated[bool, Option("--once", description="Process one batch of one tenant and exit.")] = False,
 ) -> None:
     """Sign intents and send deliveries until stopped."""
     from postseal.delivery.failover import watched_database
@@ -177,8 +181,8 @@ def worker(
 def sweep(
     session: Session,
     *,
-    once: Annotated[bool, Option("--once", help="Exit when nothing is left to delete.")] = False,
-    dry_run: Annotated[bool, Option("--dry-run", help="Count expired payloads without deleting them.")] = False,
+    once: Annotated[bool, Option("--once", description="Exit when nothing is left to delete.")] = False,
+    dry_run: Annotated[bool, Option("--dry-run", description="Count expired payloads without deleting them.")] = False,
 ) -> None:
     """Delete expired payloads until stopped."""
     from postseal.delivery.sweep import Counts, composed_sweep, explain_suspension, running_sweep, survey

@@ -42,11 +42,15 @@ def move_tenant(
     session: Session,
     tenant: TenantName,
     *,
-    to: Annotated[Path | None, Option(metavar="FILE", help="The settings of the target cell, in TOML.")] = None,
-    abort: Annotated[bool, Option("--abort", help="Resume the tenant here, unless it has already switched.")] = False,
-    force: Annotated[bool, Option("--force", help=FORCE_HELP)] = False,
-    discard_source: Annotated[bool, Option("--discard-source", help=DISCARD_HELP)] = False,
-    key_store: Annotated[bool, Option("--key-store", help="Signing keys are not in files. Skip their check.")] = False,
+    to: Annotated[Path | None, Option(metavar="FILE", description="The settings of the target cell, in TOML.")] = None,
+    abort: Annotated[
+        bool, Option("--abort", description="Resume the tenant here, unless it has already switched.")
+    ] = False,
+    force: Annotated[bool, Option("--force", description=FORCE_HELP)] = False,
+    discard_source: Annotated[bool, Option("--discard-source", description=DISCARD_HELP)] = False,
+    key_store: Annotated[
+        bool, Option("--key-store", description="Signing keys are not in files. Skip their check.")
+    ] = False,
 ) -> None:
     """Pause a tenant and move it to another cell. Repeat the command if it is interrupted."""
     from postseal.recovery.cells import conflict, open_cell
@@ -159,11 +163,11 @@ def delete_tenant(
     session: Session,
     tenant: TenantName,
     *,
-    reason: Annotated[str, Option(metavar="TEXT", help="The reason, for the platform's audit log.")],
-    yes: Annotated[bool, Option("--yes", help="Do not ask for confirmation.")] = False,
-    force: Annotated[bool, Option("--force", help="Delete the rows here even in an unfinished move.")] = False,
-    if_moved: Annotated[bool, Option("--if-moved", help="Refuse unless the tenant has moved away.")] = False,
-    held_elsewhere: Annotated[bool, Option("--held-elsewhere", help=HELD_HELP)] = False,
+    reason: Annotated[str, Option(metavar="TEXT", description="The reason, for the platform's audit log.")],
+    yes: Annotated[bool, Option("--yes", description="Do not ask for confirmation.")] = False,
+    force: Annotated[bool, Option("--force", description="Delete the rows here even in an unfinished move.")] = False,
+    if_moved: Annotated[bool, Option("--if-moved", description="Refuse unless the tenant has moved away.")] = False,
+    held_elsewhere: Annotated[bool, Option("--held-elsewhere", description=HELD_HELP)] = False,
 ) -> None:
     """Delete a tenant and all its data. This includes its audit events, and cannot be undone."""
     from postseal.recovery import fences
