@@ -117,7 +117,7 @@ def test_the_receiver_deduplicates_and_verifies_both_signatures(scheme: Scheme, 
         invalid = AttemptResult(Code.STATUS_4XX, status=400)
         assert push(envelope(3, seed=bytes(32))) == push(envelope(3, audience="bills")) == invalid
         assert push(envelope(3, tenant="globex")) == push(envelope(1)) == push(b"{}") == invalid
-        assert push(b"\xff").code is Code.STATUS_4XX
+        assert push(b"\xff") == invalid
         assert push(envelope(3)) == taken
     assert printed == [
         "204 1 proposal-decision new",
@@ -129,11 +129,7 @@ def test_the_receiver_deduplicates_and_verifies_both_signatures(scheme: Scheme, 
         "400 no key of the tenant signed this envelope",
         *["400 wrong route"] * 2,
         "400 another event has this sequence",
-        *(
-            ["400 malformed envelope"] * 2
-            if scheme is Scheme.V1A
-            else ["400 malformed envelope", "401 no valid v1 signature"]
-        ),
+        *["400 malformed envelope"] * 2,
         "204 3 proposal-decision new",
     ]
 
