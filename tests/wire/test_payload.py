@@ -389,3 +389,12 @@ def test_only_the_last_of_repeated_results_is_checked(monkeypatch: pytest.Monkey
     with pytest.raises(Refused, match="canonical"):
         validate_event(parse_payload(msgspec.json.encode(sample())[:-1] + repeats + b"}"))
     assert {call.args[0]["n"] for call in encode_value.call_args_list} == {4}
+
+
+@pytest.mark.parametrize("text", ["", "[" * 2_000, "]" * 2_000, '"' + "[" * 2_000, "\\", '\\"]'], ids=len)
+@pytest.mark.parametrize(("levels", "reason"), [(1_000, None), (1_001, Reason.ENVELOPE_MALFORMED)])
+def test_nesting_has_a_fixed_limit_that_ignores_strings(text: str, levels: int, reason: Reason | None) -> None:
+    """Regression: the limit was the interpreter's, so an upgrade of Python changed the reason of the refusal."""
+    deep, wide = "[" * (levels - 1) + "]" * (levels - 1), json.dumps([{"a": []}] * 1_000)
+    payload = f'{{"text":{json.dumps(text)},"wide":{wide},"deep":{deep}}}'.encode()
+    assert reason_of(lambda: parse_payload(payload)) == reason

@@ -17,6 +17,7 @@ import math
 import re
 from decimal import Decimal
 from functools import cache
+from itertools import accumulate
 from typing import Any, cast
 
 import msgspec
@@ -32,6 +33,7 @@ MAX_PAYLOAD_BYTES = 256 * 1024  # The protocol's limit. The setting `max_payload
 MAX_ENVELOPE_BYTES = 2 * MAX_PAYLOAD_BYTES  # Callers enforce this before `unwrap`.
 MAX_ENQUEUE_BYTES = 1024 * 1024  # The body of a request that enqueues deliveries or commands.
 MAX_INTEGER = 2**53 - 1
+MAX_NESTING = 1_000  # Levels of objects and arrays.
 KEYID = re.compile("[A-Za-z0-9_-]{43}")
 
 _ENCODER = msgspec.json.Encoder(order="sorted")  # Unlike "deterministic", this also orders struct fields and tags.
@@ -42,6 +44,8 @@ _WHOLE_OR_TINY = re.compile(rb"\.0(?:[,\]}]|000)")
 _DIGITS_AND_STARTS = bytes.maketrans(b"123456789:[-", b"000000000,,,")
 _LONG_INTEGER = b"," + b"0" * len(str(MAX_INTEGER))
 _JSON_WHITESPACE = b" \t\r\n"
+_BRACKETS_TO_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # As signed bytes, these are 1 and -1.
+_NOT_BRACKET_OR_QUOTE = bytes(set(range(256)) - set(b'[{]}"'))
 
 
 class Envelope(msgspec.Struct, frozen=True, gc=False):
@@ -305,3 +309,13 @@ def from_base64url(text: str) -> bytes:
     if to_base64url(raw) != text:
         raise ValueError("invalid unpadded base64url")
     return raw
+
+
+def is_too_deep(raw: bytes) -> bool:
+    """Whether JSON is nested deeper than MAX_NESTING. The decoder's own limit depends on the size of the stack."""
+    if len(raw) <= MAX_NESTING or raw.count(b"[") + raw.count(b"{") <= MAX_NESTING:
+        return False
+    unescaped = raw.replace(b"\\\\", b"").replace(b'\\"', b"")
+    marks = unescaped.translate(_BRACKETS_TO_STEPS, _NOT_BRACKET_OR_QUOTE).replace(b'""', b"")
+    outside_strings = b"".join(marks.split(b'"')[::2])
+    return max(accumulate(memoryview(outside_strings).cast("b")), default=0) > MAX_NESTING

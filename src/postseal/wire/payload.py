@@ -20,7 +20,14 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from postseal.errors import Reason, Refused, plain_rule
-from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, canonical_json, encodes_plainly
+from postseal.wire.envelope import (
+    MAX_INTEGER,
+    MAX_NESTING,
+    MAX_PAYLOAD_BYTES,
+    canonical_json,
+    encodes_plainly,
+    is_too_deep,
+)
 
 PROTOCOL: Final = "controlplane/v1"
 SCHEMA_VERSION: Final = 1
@@ -321,6 +328,8 @@ class ParsedPayload:
 
 def parse_payload(payload: bytes) -> ParsedPayload:
     """Read an unverified payload. Raises Refused (`envelope_malformed`) unless it is a JSON object."""
+    if is_too_deep(payload):
+        raise Refused(Reason.ENVELOPE_MALFORMED, f"the payload is nested deeper than {MAX_NESTING} levels")
     try:
         event = _decode(payload)
         if len(payload) <= SMALL_PAYLOAD_BYTES:
