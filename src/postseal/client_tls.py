@@ -11,12 +11,10 @@ TEXT_AFTER_END = re.compile(rb"^-----END CERTIFICATE-----[ \t]*\S", re.MULTILINE
 
 
 def create_client_context() -> ssl.SSLContext:
-    """Return a context that verifies the chain, the dates and the host name. Its rules are the same on every Python."""
+    """Return a context that verifies the chain, the dates and the host name."""
     context = ssl.create_default_context()
-    # Python 3.13 turns both flags on, and earlier versions turn both off. This context follows curl:
-    # PARTIAL_CHAIN is on, so a trusted certificate need not be a root.
-    # STRICT is off, because it refuses a CA without keyUsage, such as one from a plain `openssl req -x509`.
-    context.verify_flags = (context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
+    # Like curl, accept a CA without keyUsage, such as one from a plain `openssl req -x509`.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 

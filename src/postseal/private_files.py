@@ -25,7 +25,7 @@ class NotPrivate(ValueError):
 
 
 def exists(path: Path) -> bool:
-    """Whether a path exists. Raises OSError if that is unknown, which `Path.exists` hides since Python 3.14."""
+    """Whether a path exists. Raises OSError if that is unknown, which `Path.exists` hides."""
     try:
         path.stat()
     except OSError as error:

@@ -78,14 +78,13 @@ def test_an_older_sqlite_is_refused_before_the_code_is_used(
 
 def test_an_unreadable_home_is_not_taken_for_a_missing_one(home: Path, monkeypatch: pytest.MonkeyPatch):
     with monkeypatch.context() as patched:
-        patched.setattr(Path, "exists", os.path.exists)  # As in Python 3.14.
         patched.setattr(os, "stat", failing(errno.EACCES))
         with pytest.raises(HomeUnusable, match="Run this as the owner"):
             Device(home)
 
 
 def test_no_module_calls_path_exists():
-    """Since Python 3.14, it hides every error. `private_files.exists` does not."""
+    """`Path.exists` hides every error. `private_files.exists` does not."""
     assert [file for file in SOURCE.rglob("*.py") if ".exists()" in file.read_text()] == []
 
 

@@ -219,7 +219,7 @@ def test_a_date_beyond_the_credentials_expiry_causes_no_renewal(device: Device, 
     ("owner", "name", "error", "advice"),
     [
         (threading.Timer, "start", RuntimeError("can't start new thread"), "ulimit -u"),
-        (threading.Timer, "start", RuntimeError("can't create new thread at interpreter shutdown"), "Python 3.12.3"),
+        (threading.Timer, "start", RuntimeError("can't create new thread at interpreter shutdown"), "main thread"),
         (socket, "create_connection", OSError(errno.EMFILE, "Too many open files"), "ulimit -n"),
     ],
 )

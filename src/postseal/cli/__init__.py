@@ -218,12 +218,6 @@ def _loading() -> Generator[None]:
         yield
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
-    except RuntimeError as error:  # Python 3.11 wraps an exception that interrupts the definition of a class.
-        if isinstance(error.__cause__, KeyboardInterrupt):
-            sys.exit(128 + signal.SIGINT)
-        if isinstance(error.__cause__, SystemExit):
-            sys.exit(error.__cause__.code)
-        raise
     finally:
         if sys.modules.get("rich") is None:
             del sys.modules["rich"]

@@ -186,7 +186,6 @@ class Supervisor:
         # Metrics files on a disk could block a child, or crash it when the disk is full.
         parent = MEMORY_FOLDER if _has_room(MEMORY_FOLDER, self._count * METRICS_BYTES) else tempfile.gettempdir()
         _remove_stale_metrics(Path(parent))
-        _watch_children_without_threads()
         with tempfile.TemporaryDirectory(prefix=f"{METRICS_PREFIX}{os.getpid()}-", dir=parent) as self._metrics_folder:
             asyncio.run(self._run(ready))
         if self._was_forced:
@@ -303,14 +302,6 @@ class Supervisor:
         for child in self._children.values():
             if child.stdin is not None:
                 child.stdin.close()
-
-
-def _watch_children_without_threads() -> None:
-    """Watch children through pidfds, as Python 3.12 does. A child is lost if its watcher thread cannot start."""
-    if sys.version_info < (3, 12) and sys.platform == "linux":
-        with suppress(OSError, AttributeError):  # The kernel, a sandbox or this build of Python may lack the call.
-            os.close(os.pidfd_open(os.getpid()))
-            asyncio.set_child_watcher(asyncio.PidfdChildWatcher())  # pyright: ignore[reportDeprecated] - only in 3.12
 
 
 async def _read_heartbeat(child: Process, max_missed: int) -> bytes:

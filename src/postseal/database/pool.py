@@ -493,13 +493,7 @@ class Database:
     @asynccontextmanager
     async def _borrow(self, wait_s: float) -> AsyncGenerator[Session]:
         """Borrow a connection. Raises NotBegun if the server has closed it."""
-        task = asyncio.current_task()
-        assert task is not None  # noqa: S101 - always called in a task
-        cancelled = task.cancelling()
         async with self._pool.connection(max(wait_s, 0)) as connection:
-            # The pool uses asyncio.wait_for, which can lose a cancellation before Python 3.12.
-            if task.cancelling() > cancelled:
-                raise asyncio.CancelledError
             try:
                 if has_ended(connection):
                     discard(connection)

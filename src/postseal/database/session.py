@@ -415,15 +415,13 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     @classmethod
     async def _watch(cls, endpoint: Endpoint, conninfo: str) -> None:
         """Keep asking a server for its timeline. The connection stays open, because a server may log each login."""
-        task = asyncio.current_task()
-        assert task is not None  # noqa: S101 - always called in a task
         (host, port, address), cause = endpoint, None
-        while not task.cancelling():  # Connecting can lose a cancellation before Python 3.12.
+        while True:
             with logging_errors("task_failed", task="promotions"):
                 try:
                     async with cls._opened(endpoint, conninfo) as connection:
                         compared = set[tuple[Endpoint, object]]()
-                        while not task.cancelling():
+                        while True:
                             try:
                                 await connection._set_up(conninfo)  # noqa: SLF001 - the same class
                             except psycopg.OperationalError:  # A standby is refused until its promotion.
@@ -439,7 +437,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                     if cause != previous and (host, port) != cls._last_endpoint[:2]:
                         place = {"host": host or address, "address": address, "port": port}
                         _log.warning("database_host_unusable", **place, why=cause, advice=UNUSABLE_ADVICE)
-            await asyncio.sleep(0 if task.cancelling() else RETRY_WATCH_S)
+            await asyncio.sleep(RETRY_WATCH_S)
 
     async def _report_second_primary(self, conninfo: str, compared: set[tuple[Endpoint, object]]) -> None:
         """Log an error if our sessions use a different primary on the same timeline. Each pair is compared once."""
@@ -570,7 +568,7 @@ async def _race[S: Session](attempts: Sequence[Callable[[], Awaitable[S]]]) -> S
             raise psycopg.OperationalError("\n".join(["; ".join(map(first_line, errors)), *map(str, errors)]))
         return winner.result()
     finally:
-        winner.cancel()  # This also ends a task whose cancellation gets lost, as it can before Python 3.12.
+        winner.cancel()
         for task in tasks:
             task.cancel()
 

@@ -277,11 +277,8 @@ def wake(wakeup: threading.Lock) -> None:
 
 
 def _is_running(thread: threading.Thread | None) -> bool:
-    """Whether the thread can still run.
-
-    In Python 3.11, `is_alive` and `join` mark a running thread as ended if a signal handler raises in them.
-    """
-    return not sys.is_finalizing() and thread in threading.enumerate()  # A frozen daemon thread stays in that list.
+    """Whether the thread can still run. The interpreter's exit freezes daemon threads, which stay alive."""
+    return thread is not None and thread.is_alive() and not sys.is_finalizing()
 
 
 def _wait_for(thread: threading.Thread | None, timeout_s: float = 0.05) -> None:

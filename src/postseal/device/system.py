@@ -168,7 +168,7 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
     except RuntimeError as error:
         advice = f"{RETRIES} end threads in this process, or raise its limit: `ulimit -u` or TasksMax."
         if "interpreter shutdown" in str(error):
-            advice = "Finish this work before the main thread returns, or use Python 3.12.3 or later."
+            advice = "Finish this work before the main thread returns."
         raise Unreachable(f"a thread is needed: {error}", advice=advice, code="no_thread") from None
     return timer
 

@@ -150,9 +150,8 @@ def _report_missing_guard() -> None:
 
 
 async def _wait_for_silence(conninfo: str) -> None:
-    task = asyncio.current_task()
     with suppress(TimeoutError):
-        while task and not task.cancelling():  # Connecting can lose a cancellation before Python 3.12.
+        while True:
             await asyncio.sleep(PROBE_EVERY_S)
             async with asyncio.timeout(SILENT_S):
                 with suppress(psycopg.Error, OSError), closing_failed_login():

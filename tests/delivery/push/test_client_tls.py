@@ -7,7 +7,6 @@ import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import uvloop
@@ -58,7 +57,6 @@ async def traces(port: int) -> None:
             patch.setenv("OTEL_EXPORTER_OTLP_CERTIFICATE", os.environ["SSL_CERT_FILE"])
             patch.setenv("REQUESTS_CA_BUNDLE", os.devnull)  # It must not override the collector's certificate.
             patch.setattr("opentelemetry.exporter.otlp.common.http._MAX_RETRIES", 1)
-            patch.setattr("urllib3.util.ssl_.sys", SimpleNamespace(version_info=(3, 13)))
             patch.setattr(tracing, "FLUSH_S", None)
             with tracing.enabled(), tracing.span("sync"):
                 pass
@@ -89,16 +87,7 @@ async def is_accepted(
 async def test_an_authority_without_key_usage_is_accepted_despite_strict_defaults(
     client: Callable[[int], Awaitable[None]], authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    """An upgrade to Python 3.13 took devices offline if a plain `openssl req -x509` had made their CA."""
-    create_default = ssl.create_default_context
-
-    def create_strict() -> ssl.SSLContext:
-        context = create_default()
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", create_strict)
-    monkeypatch.setattr(ssl, "_create_default_https_context", create_strict)
+    """Python's default context refuses a CA that a plain `openssl req -x509` has made."""
     plain = Authority(tmp_path)
     openssl("req", "-x509", "-subj", "/CN=plain", *NEW_KEY, "-keyout", f"{tmp_path}/ca.key", "-out", str(plain.file))
     monkeypatch.setenv("SSL_CERT_FILE", str(plain.file))
@@ -163,7 +152,6 @@ async def test_a_collector_can_request_the_client_certificate_after_the_handshak
 
 
 async def test_a_trusted_certificate_need_not_be_a_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """Python 3.13 accepts such a chain by default, and earlier versions do not."""
     context = make_authority(tmp_path).serving("IP:127.0.0.1")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "IP-127.0.0.1.pem"))
     assert await is_accepted(webhook, context)

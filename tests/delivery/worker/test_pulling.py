@@ -448,7 +448,6 @@ async def test_long_polls_are_limited_per_device_and_end_on_shutdown(access: Acc
 
 
 async def test_a_cancelled_long_poll_frees_its_capacity(access: Access, database: Database):
-    """Includes the case where the pool swallows the cancellation."""
     device = caller(pull_destination(access))
     pulling = pulling_on(database)
     for steps in range(60):

@@ -642,7 +642,7 @@ def network_error(host: str, error: Exception, *, is_connected: bool, scheme: st
     elif type(error) is ssl.SSLError and not is_connected:
         cause = f"the TLS handshake failed ({reason or error})"
         remedy = "look for a gateway or an inspecting proxy with outdated TLS, and ask its operator to update it"
-        if not reason or reason in NOT_TLS_REASONS:  # Older Pythons report RECORD_LAYER_FAILURE without a reason.
+        if not reason or reason in NOT_TLS_REASONS:  # Python has no name for the reasons of a newer OpenSSL.
             remedy = (
                 "check whether the network has a login page or a filter. Otherwise the port may serve plain HTTP:"
                 " use the URL of the service's TLS proxy, or http:// for localhost"
