@@ -329,3 +329,18 @@ def test_an_open_device_follows_a_link_to_its_moved_home(home: Path, opened: Ope
     link.symlink_to(home.rename(home.with_name("moved")))
     send(device, 1)
     assert device.sync().acknowledged == 1
+
+
+def test_a_connection_that_is_busy_when_the_identity_changes_is_closed_afterwards(device: Device):
+    """Regression: only the idle connections were closed, so the garbage collector found an open socket."""
+    syncer, settle = device._workers.syncer, device.outbox.settle
+    [http] = syncer._idle
+
+    def close_and_settle(*arguments: Any) -> Any:
+        syncer.close()
+        return settle(*arguments)
+
+    send(device, 1)
+    with patch.object(device.outbox, "settle", close_and_settle):
+        assert device.sync().acknowledged == 1
+    assert http.connection._socket is None

@@ -129,12 +129,13 @@ class Syncer:
         self._senders: dict[str, Sender] = {}  # By project.
         self._idle = [connect()]  # The connections that no job uses.
         self._refusals = self._idle[0].session.refusals
-        self._kinds_due_s = 0.0
+        self._kinds_due_s, self._is_closed = 0.0, False
         self.failed_s = -math.inf  # When a request last got no response from the service.
 
     def close(self) -> None:
-        """Close the connections."""
-        for http in self._idle:
+        """Close the connections. A running job keeps its connection until it ends."""
+        self._is_closed = True
+        for http in self._idle.copy():
             http.close()
 
     def has_due(self) -> bool:
@@ -354,6 +355,8 @@ class Syncer:
 
     def _end_job(self, job: Job, report: SyncReport) -> None:
         self._idle.append(job.http)
+        if self._is_closed:
+            job.http.close()
         self.failed_s = max(self.failed_s, job.http.failed_s)
         report.add(job.report)
         if job.error:
