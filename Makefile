@@ -25,8 +25,9 @@ $(VENV)/.server: requirements/server.txt pyproject.toml | $(BIN)/python
 	$(PIP) install --no-deps --no-build-isolation --editable .
 	@touch $@
 
+# The lock file is complete. Without --no-deps, pip would refuse the override in pyproject.toml.
 $(VENV)/.dev: requirements/dev.txt $(VENV)/.server
-	$(PIP) install --require-hashes -r requirements/dev.txt
+	$(PIP) install --require-hashes --no-deps -r requirements/dev.txt
 	@touch $@
 
 demo: $(VENV)/.server ## start everything and send real signed envelopes (ARGS=--once exits afterwards)

@@ -255,7 +255,7 @@ def test_an_error_gives_the_location_without_quoting_input(changes: dict[str, An
 
 @pytest.mark.parametrize(
     ("name", "count", "ending"),
-    [("x", 0, "the member"), ("007", 2, "the member"), ("7", 2, "use only m0, m1"), ("items", 400, ", m10, ...")],
+    [("x", 0, "the member"), ("007", 2, "use only m0, m1"), ("7", 2, "m0, m1"), ("items", 400, ", m10, ...")],
 )
 def test_an_unknown_member_lists_the_allowed_members(name: str, count: int, ending: str):
     row = {"type": "object", "additionalProperties": False, "properties": {f"m{n}": TEXT for n in range(count)}}

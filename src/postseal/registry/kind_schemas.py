@@ -418,10 +418,7 @@ def _describe_violation(error: ValidationError, root: dict[str, Any]) -> str:
 
 
 def _find_members(root: dict[str, Any], schema: dict[str, Any], path: list[str | int]) -> dict[str, Any]:
-    """Return the `properties` of the subschema for the object at `path` in the data.
-
-    The result can be empty for a member named "007", which the validator reports as 7.
-    """
+    """Return the `properties` of the subschema for the object at `path` in the data."""
     while "$ref" in schema:
         schema = root["$defs"][schema["$ref"].removeprefix("#/$defs/")]
     members = schema.get("properties", {})
