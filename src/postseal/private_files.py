@@ -35,6 +35,15 @@ def exists(path: Path) -> bool:
     return True
 
 
+def list_tree(folder: Path) -> list[Path]:
+    """Return all paths below a folder, in order, without following links. Unlike `Path.rglob`, this hides no error."""
+    paths = list(folder.iterdir())
+    for path in paths:  # The loop also visits the paths that it adds.
+        if stat.S_ISDIR(path.lstat().st_mode):
+            paths += path.iterdir()
+    return sorted(paths)
+
+
 def read_private(file: Path, max_bytes: int) -> bytes:
     """Read up to `max_bytes` of a regular file owned by this user or root. Raises NotPrivate.
 

@@ -504,6 +504,22 @@ async def test_an_upload_is_repeated_after_a_brief_fault(
     assert not await history.violations()
 
 
+async def test_a_part_that_cannot_be_listed_keeps_its_rows(history: History, s3: S3) -> None:
+    """Regression: the listing hid an I/O error, so nothing was uploaded and the rows were deleted."""
+    history.url, scan = s3.url, os.scandir
+    history.execute(SWEEP)
+    before = contents(history.access)
+
+    def fail_once_complete(folder: Any) -> Any:
+        if isinstance(folder, str | Path) and Path(folder, backup.MANIFEST).is_file():
+            raise OSError(errno.EIO, "I/O")
+        return scan(folder)
+
+    with patch.object(os, "scandir", fail_once_complete):
+        assert "I/O" in await history.failure()
+    assert contents(history.access) == before
+
+
 @pytest.mark.parametrize("message", ["operation timed out", "<Code>RequestTimeout</Code>"])
 async def test_a_failed_transfer_names_the_way_around_a_slow_link(history: History, s3: S3, message: str) -> None:
     history.url = s3.url

@@ -50,6 +50,16 @@ def test_a_disk_fault_names_the_archive(access: Access, archive: Path):
             read(unreadable)
 
 
+def test_a_folder_that_cannot_be_listed_is_not_taken_for_empty(access: Access, archive: Path):
+    """Regression: the backup succeeded with a manifest that listed no file."""
+    unlistable = patch.object(os, "scandir", side_effect=OSError(errno.EIO, "I/O"))
+    with unlistable, pytest.raises(OSError, match="I/O"):
+        back_up(access, archive)
+    manifest = back_up(access, archive)
+    with unlistable, pytest.raises(OSError, match="I/O"):
+        check_files(archive, manifest)
+
+
 def test_manifest_matches_the_database_and_the_files(access: Access, archive: Path):
     enrol(access)
     new_destination(access)

@@ -74,7 +74,7 @@ class Migration:
 
 
 # Read at import: later, the process may have no free descriptor, or an upgrade may have replaced the files.
-_FILES = sorted(Path(__file__).with_name("migrations").glob("[0-9]*.sql"))
+_FILES = sorted(file for file in Path(__file__).with_name("migrations").iterdir() if file.match("[0-9]*.sql"))
 _MIGRATIONS = [Migration(int(file.name[:4]), file.name, file.read_text("utf-8")) for file in _FILES]
 
 

@@ -26,7 +26,7 @@ from psycopg import pq
 
 from postseal.database.data_dir import PORT, Home, try_lock
 from postseal.errors import FREE_SPACE, StartupError
-from postseal.private_files import exists, replace_private, sync_folder, sync_path, write_private
+from postseal.private_files import exists, list_tree, replace_private, sync_folder, sync_path, write_private
 from postseal.process import OUT_OF_RESOURCES
 
 MIB = 1024 * 1024
@@ -203,7 +203,7 @@ def _copy_binaries(binaries: Binaries, home: Home) -> Binaries:
             for path in (install / "bin", install / "lib", install / "share", libraries):
                 if exists(path) and path.is_relative_to(top):
                     shutil.copytree(path, staging / "pgsql" / path.relative_to(top), symlinks=True, ignore=NOT_COPIED)
-            for path in staging.rglob("*"):
+            for path in list_tree(staging):
                 if not path.is_symlink():
                     path.chmod(0o755 if path.stat().st_mode & 0o100 else 0o644)
                     sync_path(path)  # Later starts trust any copy that has its final name.

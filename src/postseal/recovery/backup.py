@@ -59,7 +59,7 @@ from postseal.database.transaction import (
 from postseal.database.wal_positions import positions
 from postseal.delivery.failover import READ_TIMELINE, begin_timeline, shows_rollback
 from postseal.errors import ArchiveError
-from postseal.private_files import exists, sync_folder, write_private
+from postseal.private_files import exists, list_tree, sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
 from postseal.recovery import cells
 from postseal.recovery.cells import allow_long_work, skip_stream_ids
@@ -136,7 +136,7 @@ def write_manifest(archive: Path, manifest: Manifest) -> None:
 def list_files(archive: Path) -> dict[str, Path]:
     """Return an archive's files by relative name. Raises ArchiveError for a link or a special file."""
     files: dict[str, Path] = {}
-    for path in sorted(archive.rglob("*")):
+    for path in list_tree(archive):
         mode = path.lstat().st_mode
         if stat.S_ISREG(mode):
             files[path.relative_to(archive).as_posix()] = path

@@ -224,8 +224,9 @@ def delete_damaged(file: Path) -> None:
 
 def delete_unfinished(file: Path) -> None:
     """Delete the new database of a repair that failed or was interrupted. Raises OSError."""
-    for unfinished in file.parent.glob(f"{file.name}.repaired*"):
-        unfinished.unlink()
+    for path in file.parent.iterdir():  # `glob` would hide an I/O error.
+        if path.name.startswith(f"{file.name}.repaired"):
+            path.unlink()
 
 
 def can_repair(file: Path) -> bool:
