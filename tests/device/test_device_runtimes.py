@@ -4,6 +4,7 @@ import ast
 import errno
 import fcntl
 import os
+import pickle
 import queue
 import re
 import socket
@@ -27,7 +28,7 @@ import postseal
 from postseal.device import Device, DeviceError, HomeUnusable, background, logs, system
 from postseal.device.enrolment import enrol
 from postseal.device.network import connection
-from postseal.device.storage import database
+from postseal.device.storage import database, repair
 from postseal.device.storage.home import Home
 from until import until
 
@@ -83,9 +84,22 @@ def test_an_unreadable_home_is_not_taken_for_a_missing_one(home: Path, monkeypat
             Device(home)
 
 
-def test_no_module_calls_path_exists():
-    """`Path.exists` hides every error. `private_files.exists` does not."""
-    assert [file for file in SOURCE.rglob("*.py") if ".exists()" in file.read_text()] == []
+@pytest.mark.parametrize("call", [".exists()", ".rglob(", ".walk("])
+def test_no_module_calls_a_method_that_hides_errors(call: str):
+    """`private_files` has functions that raise instead."""
+    assert [file for file in SOURCE.rglob("*.py") if call in file.read_text()] == []
+
+
+def test_a_repair_does_not_overlook_an_unfinished_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(os, "scandir", failing(errno.EIO))
+    with pytest.raises(OSError, match="Input/output"):
+        repair.delete_unfinished(tmp_path / "device.db")
+
+
+def test_passing_a_device_to_a_new_process_says_what_to_do(device: Device):
+    """`multiprocessing` pickles its arguments, because it no longer forks by default."""
+    with pytest.raises(TypeError, match="Open a Device in that process"):
+        pickle.dumps(device)
 
 
 def test_a_file_system_without_hard_links_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

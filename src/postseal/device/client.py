@@ -11,7 +11,7 @@ from contextvars import copy_context
 from functools import partial
 from numbers import Real
 from pathlib import Path
-from typing import Any, Final, Self, cast
+from typing import Any, Final, NoReturn, Self, cast
 from weakref import finalize
 
 from postseal.device import background, system
@@ -91,6 +91,9 @@ class Device:
         self._nats = nats or os.environ.get("POSTSEAL_DEVICE_NATS")
         self._workers = self._create_workers()
         self._owner = self._home.find_exported_owner() or store.owner
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("A Device cannot be copied or passed to another process. Open a Device in that process.")
 
     def __enter__(self) -> Self:
         return self
