@@ -79,6 +79,8 @@ def _json(data: Mapping[str, Any]) -> str:
         text = json.dumps(dict(data), allow_nan=False, ensure_ascii=False, separators=(",", ":"))
     except TypeError as error:
         raise ValueError(f"the data cannot be encoded as JSON: {error}") from None
+    except RecursionError:
+        raise ValueError("the data is nested too deep: flatten it") from None
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -369,6 +369,8 @@ class Commands:
             raise ValueError(f"The command's data must be JSON: {error}. Convert the value first.") from None
         except UnicodeEncodeError:
             raise ValueError("The command's data has text with a lone surrogate. Replace that character.") from None
+        except RecursionError:
+            raise ValueError("The command's data is nested too deep. Flatten it.") from None
         if b"null" in body:  # msgspec also writes null for NaN and infinity.
             try:
                 json.dumps(to_builtins(document["data"], enc_hook=repr), allow_nan=False)

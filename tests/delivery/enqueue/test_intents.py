@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import astuple, replace
 from datetime import UTC, datetime, timedelta, timezone
-from functools import partial
+from functools import partial, reduce
 from types import MappingProxyType
 from typing import Any
 
@@ -23,6 +23,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from applications import Application, new_application, new_intent
 from fleet import as_owner
 from outgoing import Destination, decision, new_destination, new_tenant
+from postseal.consumer import Commands
 from postseal.database.access import Access
 from postseal.intents import Intent, intent
 
@@ -321,6 +322,14 @@ def test_non_ascii_text_is_not_inflated(application: Application) -> None:
 def test_non_json_data_fails_before_the_insert(value: object) -> None:
     with pytest.raises(ValueError, match="JSON"):
         new_intent(data={"kind": "x", "revision": value}).psycopg()
+
+
+def test_data_that_overflows_the_stack_raises_a_value_error() -> None:
+    data = {"kind": "x", "deep": reduce(lambda inner, _: [inner], range(1_000_000), list[Any]())}
+    with pytest.raises(ValueError, match="nested too deep"):
+        new_intent(data=data)
+    with Commands("http://127.0.0.1:1", "unused", "apollo") as commands, pytest.raises(ValueError, match="too deep"):
+        commands.send("sensor", "x", data)
 
 
 def test_later_changes_to_the_data_do_not_change_an_intent() -> None:
