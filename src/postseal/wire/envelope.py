@@ -302,10 +302,10 @@ def to_base64url(raw: bytes) -> str:
 def from_base64url(text: str) -> bytes:
     """Decode canonical, unpadded base64url. Raises ValueError without quoting the text."""
     try:
-        raw = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+        raw = binascii.a2b_base64(text.replace("-", "+").replace("_", "/") + "=" * (-len(text) % 4), strict_mode=True)
     except ValueError:
         raise ValueError("invalid unpadded base64url") from None
-    # Decoders ignore stray trailing bits.
+    # The decoder also accepts stray trailing bits, and the standard alphabet.
     if to_base64url(raw) != text:
         raise ValueError("invalid unpadded base64url")
     return raw

@@ -328,8 +328,7 @@ class ParsedPayload:
 
 def parse_payload(payload: bytes) -> ParsedPayload:
     """Read an unverified payload. Raises Refused (`envelope_malformed`) unless it is a JSON object."""
-    if is_too_deep(payload):
-        raise Refused(Reason.ENVELOPE_MALFORMED, f"the payload is nested deeper than {MAX_NESTING} levels")
+    _limit_nesting(payload)
     try:
         event = _decode(payload)
         if len(payload) <= SMALL_PAYLOAD_BYTES:
@@ -355,6 +354,7 @@ def validate_event(parsed: ParsedPayload, kinds: Kinds = NO_KINDS) -> Payload | 
 
 def open_delivery(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
     """Read and validate a delivery, which must have `route.audience`. Raises Refused."""
+    _limit_nesting(payload)
     opened = _open(payload, kinds)
     if opened.route.audience is UNSET:
         raise Refused(Reason.PAYLOAD_INVALID, "route.audience is missing")
@@ -389,6 +389,11 @@ def _is_plainly_valid(event: EncodedPayload, kinds: Kinds) -> bool:
         return name in kinds and kinds[name].fault(_CUSTOM_DATA.decode(event.data)) is None
     except ValueError, RecursionError:
         return False
+
+
+def _limit_nesting(payload: bytes) -> None:
+    if is_too_deep(payload):
+        raise Refused(Reason.ENVELOPE_MALFORMED, f"the payload is nested deeper than {MAX_NESTING} levels")
 
 
 def _members(payload: bytes) -> dict[str, Any]:
