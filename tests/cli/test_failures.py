@@ -345,7 +345,7 @@ def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encod
 
 
 def test_a_wrong_choice_lists_the_choices(cli: Cli) -> None:
-    assert "Invalid value for '--signatures': 'x' is not one of 'all'," in cli("verify", "--signatures", "x").text
+    assert "Invalid value for '--signatures': 'x' is not one of 'all'," in cli("verify", "--signatures", "x").err
 
 
 def test_json_in_an_argument_is_not_taken_for_a_login(monkeypatch: pytest.MonkeyPatch) -> None:

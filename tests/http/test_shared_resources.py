@@ -67,8 +67,8 @@ import resource, structlog, sys
 from postseal import cli, logs
 sys.stderr = cli.SecretFilter(sys.stderr)
 logs.configure("info")
-for limit in (20, 20, 20, -1):
-    resource.setrlimit(resource.RLIMIT_FSIZE, (limit, -1))
+for limit in (20, 20, 20, resource.RLIM_INFINITY):
+    resource.setrlimit(resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
     structlog.get_logger().info("whsec_" + "a" * 32)
 """
 
