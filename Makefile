@@ -94,7 +94,7 @@ build/patroni/.installed: bench/ha/requirements.txt
 	@touch $@
 
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
-# The image's base: a Debian image, or by default a root file system from debootstrap.
+# The image's base: a Debian image with Python, or by default a root file system from debootstrap.
 BASE ?= build/debian
 CONDA := micromamba create --quiet --yes --override-channels --channel conda-forge --prefix
 
@@ -102,14 +102,14 @@ dist-files: $(VENV)/.dev ## build the wheel, the sdist and the files for a serve
 	rm -rf dist
 	$(BIN)/uv build --quiet --no-build-isolation --no-create-gitignore --python $(BIN)/python
 	cp requirements/server.txt dist/requirements.txt
-	cd deploy && cp -R install bin postseal.toml systemd monitoring Caddyfile nginx.conf compose.yaml ../dist
+	cd deploy && cp -R install install-python bin postseal.toml systemd monitoring Caddyfile nginx.conf compose.yaml ../dist
 
 dist: dist-files build/tools $(filter build/%,$(BASE)) ## also build the image and the Helm chart (needs root)
 	build/tools/bin/helm package deploy/helm --destination dist
 	deploy/build-image $(VERSION) $(BASE)
 	cd dist && find * -type f ! -name SHA256SUMS | sort | xargs sha256sum > SHA256SUMS
 
-dist-test: $(VENV)/.dev build/tools build/debian $(addprefix build/python3.,11 12 13 14) ## test dist/ (needs root)
+dist-test: $(VENV)/.dev build/tools build/debian $(addprefix build/python3.,14 15) ## test dist/ (needs root)
 	PATH="$$PATH:$(CURDIR)/build/tools/bin:$(CURDIR)/$(BIN)" \
 		$(BIN)/pytest tests/artifacts --confcutdir tests/artifacts --timeout 1800 --timeout-method signal $(ARGS)
 

@@ -13,6 +13,14 @@ ROOT = Path(__file__).parents[2]
 DIST, BUILD = ROOT / "dist", ROOT / "build"
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 WAIT_LIMIT_S = 300
+# A Python outside Debian's packages could have its own certificate authorities, or no time zones.
+CHECK_PYTHON = """
+import ssl, sys, zoneinfo
+assert sys.version_info[:2] == (3, 15), sys.version
+zoneinfo.ZoneInfo("Europe/Paris")
+system = ssl.create_default_context(cafile="/etc/ssl/certs/ca-certificates.crt")
+assert ssl.create_default_context().get_ca_certs() == system.get_ca_certs() != []
+"""
 
 
 def run(*command: str | Path, **options: Any) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from built import DIST, VERSION, read_steps, run, running, succeeds, wait_for
+from built import CHECK_PYTHON, DIST, VERSION, read_steps, run, running, succeeds, wait_for
 
 IMAGE, CHART = DIST / f"postseal-{VERSION}-image.tar", DIST / f"postseal-{VERSION}.tgz"
 STEPS = read_steps("containers.md")
@@ -73,6 +73,11 @@ def kubernetes(folder: Path) -> Iterator[None]:
 
 def wait_until_ready(port: int = 8080) -> None:
     wait_for(lambda: succeeds(INSIDE, "curl", "--fail", f"http://127.0.0.1:{port}/readyz"))
+
+
+def test_images_python_has_time_zones_and_the_systems_authorities(folder: Path):
+    python = "--entrypoint=/usr/local/lib/postseal/bin/python"
+    run(*PODMAN, "run", "--rm", "--network=none", python, f"localhost/postseal:{VERSION}", "-c", CHECK_PYTHON)
 
 
 def test_compose_keeps_its_data_after_a_kill_and_restores_a_backup(folder: Path):

@@ -28,7 +28,7 @@ def test_sdist_builds_the_same_wheel(tmp_path: Path):
     assert (tmp_path / WHEEL.name).read_bytes() == WHEEL.read_bytes()
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
+@pytest.mark.parametrize("python", ["3.14", "3.15"])
 def test_wheel_installs_as_a_device_and_runs_the_demo_as_a_server(python: str, tmp_path: Path):
     """Dependencies are resolved without the lock file, as they are for a user of the wheel."""
     run("uv", "venv", "--python", BUILD / f"python{python}/bin/python", tmp_path)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from built import BUILD, DIST, read_steps, run, running, wait_for
+from built import BUILD, CHECK_PYTHON, DIST, read_steps, run, running, wait_for
 
 STEPS = read_steps("production.md")
 NAMES = "DOMAIN=localhost ALERT_URL=http://127.0.0.1:9999/alerts COLLECTOR_URL=http://127.0.0.1:9999"
@@ -37,7 +37,7 @@ echo "UPDATE postseal.timelines SET began_at = began_at - interval '25 hours'" |
 """
 # These commands stand in for the outside world: a receiver of alerts and traces, a lost server, and a day that passes.
 AFTER_STEP = {
-    "monitor": f"systemd-run python3 -c {shlex.quote(RECEIVER)}",
+    "monitor": f"systemd-run python3.15 -c {shlex.quote(RECEIVER)}",
     "alert": "until grep -s 'firing.*PostsealDown' /run/alerts; do sleep 1; done",
     "update": LOSE_DATA + STEPS["database"],
     "restore": END_GRACE_PERIOD,
@@ -50,7 +50,8 @@ install $CERTIFICATE.key /etc/postseal/tls/key.pem
 sed 's/listen 443/listen 8443/' nginx.conf > /etc/nginx/sites-enabled/default
 systemctl start nginx
 """
-ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/sbin:/usr/bin", "HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"}
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
+ENVIRONMENT = {"PATH": PATH, "HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"}
 
 
 @dataclass(frozen=True)
@@ -77,17 +78,18 @@ class Server:
 
 @pytest.fixture(scope="module")
 def bare_server() -> Iterator[Server]:
-    """Debian with systemd and a copy of dist/."""
+    """Debian with systemd, micromamba and a copy of dist/."""
     with tempfile.TemporaryDirectory() as folder:
         root = Path(folder, "server")
         run("cp", "-a", BUILD / "debian", root)
         shutil.copytree(DIST, root / "srv/dist", ignore=shutil.ignore_patterns("*.tar"))
+        shutil.copy(shutil.which("micromamba") or "micromamba", root / "usr/local/bin")
         shutil.copy("/etc/resolv.conf", root / "etc")
         (root / "etc/hosts").write_text("127.0.0.1 localhost server\n")
         (root / "srv/shell").touch()
         if authorities := os.environ.get("PIP_CERT"):
             shutil.copy(authorities, root / "srv/ca.pem")
-            (root / "srv/shell").write_text("export PIP_CERT=/srv/ca.pem")
+            (root / "srv/shell").write_text("export PIP_CERT=/srv/ca.pem MAMBA_SSL_VERIFY=/srv/ca.pem")
         nspawn = ["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--resolv-conf=off", "--directory", root]
         run(*nspawn, "--pipe", "sh", "-c", "apt-get update && apt-get install -y --no-install-recommends systemd dbus")
         with running(*nspawn, "--private-network", "--console=passive", "--boot", "--", "--show-status=no") as process:
@@ -264,6 +266,25 @@ def test_unreadable_signing_keys_do_not_stop_other_requests(server: Server):
         assert "must own the file" in server.shell("postseal key rotate acme 2>&1 || :")
     finally:
         server.shell("chown postseal /var/lib/postseal/signing/acme/*; ready https://localhost/readyz")
+
+
+def test_install_refuses_debians_python_before_it_creates_a_release(server: Server):
+    server.shell("apt-get install --yes --no-install-recommends python3-venv", is_online=True)
+    releases = server.shell("ls /usr/local/lib/postseal")
+    with pytest.raises(AssertionError, match=r"python3 is not Python 3\.14 or newer"):
+        server.shell("PYTHON=python3 ./install")
+    assert server.shell("ls /usr/local/lib/postseal") == releases
+
+
+def test_python_updates_under_an_installed_release_and_keeps_the_systems_authorities(server: Server):
+    """A new version of conda-forge's ca-certificates replaces the link to the system's file."""
+    prefix = "/usr/local/lib/postseal-python3.15"
+    downgrade = f"micromamba install -qy --override-channels -c conda-forge -p {prefix}"
+    server.shell(f"{downgrade} python=3.15.0 ca-certificates=2026.7.22\n./install-python", is_online=True)
+    python = "runuser --user postseal -- /usr/local/lib/postseal/current/bin/python"
+    assert server.shell(f"{python} --version") != "Python 3.15.0\n"
+    server.shell(f"{python} -c {shlex.quote(CHECK_PYTHON)}")
+    server.shell("systemctl restart postseal; ready https://localhost/readyz")
 
 
 def test_caddy_restarts_after_a_crash(server: Server):
