@@ -187,7 +187,8 @@ class Supervisor:
         parent = MEMORY_FOLDER if _has_room(MEMORY_FOLDER, self._count * METRICS_BYTES) else tempfile.gettempdir()
         _remove_stale_metrics(Path(parent))
         with tempfile.TemporaryDirectory(prefix=f"{METRICS_PREFIX}{os.getpid()}-", dir=parent) as self._metrics_folder:
-            asyncio.run(self._run(ready))
+            # asyncio needs a thread for each child if Python lacks os.pidfd_open, as conda-forge's does.
+            uvloop.run(self._run(ready))
         if self._was_forced:
             sys.exit(FORCED_EXIT_CODE)
 
@@ -345,7 +346,7 @@ def _remove_stale_metrics(parent: Path) -> None:
 
 
 def _send_heartbeat(line: bytes) -> None:
-    with suppress(BrokenPipeError, BlockingIOError):  # The supervisor may be gone or frozen.
+    with suppress(ConnectionError, BlockingIOError):  # The supervisor may be gone or frozen.
         os.write(sys.stdout.fileno(), line)
 
 
