@@ -330,3 +330,16 @@ def test_the_supervisor_copes_with_a_lack_of_resources(fault: str, outcome: str)
     command = [sys.executable, "-c", FAILING_SUPERVISOR.format(fault=fault)]
     ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_LIMIT_S)
     assert (ran.returncode, ran.stderr.splitlines()[-1]) == (1, outcome)
+
+
+@pytest.mark.parametrize("setup", ["import postseal.device", "from postseal import logs; logs.configure('info')"])
+def test_a_traceback_is_logged_without_a_free_descriptor(setup: str) -> None:
+    """Regression: Python 3.15 imports a module for the first traceback, so the message was lost."""
+    program = f"""
+import logging, resource
+{setup}
+resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+logging.getLogger("postseal").error("failed", exc_info=ValueError("the cause"))
+"""
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert ("the cause" in ran.stderr, "Logging error" in ran.stderr) == (True, False)
