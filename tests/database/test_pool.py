@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import psycopg
 import pytest
@@ -28,7 +28,7 @@ from postseal import limits, logs
 from postseal.database import pool, session, transaction
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.exchange import Call, Statement, exchange
-from postseal.database.pool import FAILURES_IN_A_ROW, Connection, Database, Part, Shares, connect
+from postseal.database.pool import FAILURES_IN_A_ROW, Connection, Database, Part, Shares, _read_schema_words, connect
 from postseal.delivery import schedule
 from postseal.errors import Unavailable
 from postseal.feed import pusher
@@ -753,3 +753,10 @@ async def test_a_frozen_process_does_not_blame_the_database(access: Access, monk
     async with Database(access.of(Part.INGEST), prepare=True) as ingest:
         with pytest.raises(Unavailable, match="process was frozen"):
             await ingest.transact(freeze, tenant=None)
+
+
+def test_the_words_of_the_schema_need_no_descriptor() -> None:
+    """Regression: a failed listing was cached, so every NOT NULL violation counted as a fault of the database."""
+    _read_schema_words.cache_clear()
+    with patch("os.scandir", side_effect=OSError):
+        assert "idempotency_key" in _read_schema_words()

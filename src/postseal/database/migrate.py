@@ -18,7 +18,7 @@ import psycopg
 from psycopg import sql
 
 from postseal.database.data_dir import make_data_folder
-from postseal.database.pool import Part
+from postseal.database.pool import MIGRATION_FILES, Part
 from postseal.database.transaction import (
     HAS_STANDBY,
     IDLE_IN_TRANSACTION_TIMEOUT,
@@ -73,9 +73,7 @@ class Migration:
         return {statement[1]: statement[0] for statement in found}
 
 
-# Read at import: later, the process may have no free descriptor, or an upgrade may have replaced the files.
-_FILES = sorted(file for file in Path(__file__).with_name("migrations").iterdir() if file.match("[0-9]*.sql"))
-_MIGRATIONS = [Migration(int(file.name[:4]), file.name, file.read_text("utf-8")) for file in _FILES]
+_MIGRATIONS = [Migration(int(name[:4]), name, text) for name, text in MIGRATION_FILES.items()]
 
 
 def migrations() -> list[Migration]:

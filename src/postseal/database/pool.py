@@ -132,10 +132,17 @@ def is_persistent(error: psycopg.Error) -> bool:
     return (error.sqlstate or "").startswith(SERVER_FAULTS)
 
 
+# Read at import: later, the process may have no free descriptor, or an upgrade may have replaced the files.
+MIGRATION_FILES = {
+    file.name: file.read_text("utf-8")
+    for file in sorted(Path(__file__).with_name("migrations").iterdir())
+    if file.match("[0-9]*.sql")
+}
+
+
 @cache
 def _read_schema_words() -> frozenset[str]:
-    text = "".join(file.read_text("utf-8") for file in Path(__file__).with_name("migrations").glob("*.sql"))
-    return frozenset(re.findall(r"\w+", re.sub(r"--.*", "", text)))
+    return frozenset(re.findall(r"\w+", re.sub(r"--.*", "", "".join(MIGRATION_FILES.values()))))
 
 
 @dataclass(slots=True)

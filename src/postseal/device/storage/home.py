@@ -237,7 +237,7 @@ class Home:
         is_awaited = (is_idle and pending_age_s > STUCK_S) or bool(reported and reported.code == "stuck")
         is_frozen, named = False, {0}
         with suppress(OSError):  # `check_handlers` covers a receiver that is in a handler.
-            is_frozen = _is_idle(self.polled) and not any(self.root.glob("handling.*"))
+            is_frozen = _is_idle(self.polled) and not any(each.match("handling.*") for each in self.root.iterdir())
         for activity, subject, may_hang in (
             ("syncing", "sending", is_idle),
             ("receiving", "receiving", is_awaited or is_frozen),
