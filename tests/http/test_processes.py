@@ -332,6 +332,24 @@ def test_the_supervisor_copes_with_a_lack_of_resources(fault: str, outcome: str)
     assert (ran.returncode, ran.stderr.splitlines()[-1]) == (1, outcome)
 
 
+CHILD_ENDS_FIRST = """
+supervisor.CHILD_PROGRAM, spawn = "raise SystemExit(1)", asyncio.create_subprocess_exec
+async def spawn_and_wait(*arguments, **options):
+    child = await spawn(*arguments, **options)
+    await child.wait()
+    await child.stdin.wait_closed()
+    return child
+asyncio.create_subprocess_exec = spawn_and_wait
+"""
+
+
+def test_a_child_that_ends_before_it_gets_its_settings_is_a_failed_start() -> None:
+    """Regression: the write to its closed input raised RuntimeError."""
+    command = [sys.executable, "-c", FAILING_SUPERVISOR.format(fault=CHILD_ENDS_FIRST)]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_LIMIT_S)
+    assert ran.stderr.endswith("A server process failed to start. See the errors above.\n")
+
+
 @pytest.mark.parametrize("setup", ["import postseal.device", "from postseal import logs; logs.configure('info')"])
 def test_a_traceback_is_logged_without_a_free_descriptor(setup: str) -> None:
     """Regression: Python 3.15 imports a module for the first traceback, so the message was lost."""

@@ -239,7 +239,8 @@ class Supervisor:
             start_new_session=True,  # Ctrl-C in the terminal would crash a child that is still starting.
         )
         stdin = cast("asyncio.StreamWriter", child.stdin)
-        stdin.write(msgspec.json.encode(self._settings) + b"\n" + Session.export_timelines())
+        if not stdin.is_closing():  # The child may have ended already.
+            stdin.write(msgspec.json.encode(self._settings) + b"\n" + Session.export_timelines())
         if self._stopping.is_set():
             stdin.close()
         for _ in range(MAX_OPENING_HEARTBEATS):
