@@ -12,21 +12,11 @@ from uuid import uuid4
 import pytest
 import structlog
 from own_machine import Decide, Machine, Service
-from ran import Cli, Ran
 from running import DEADLINE_S, on, started
-from typer.main import get_command
-from typer.testing import CliRunner
 
 from outgoing import decision, new_tenant
-from postseal.cli import operations
-from postseal.cli.program import program
 from postseal.database.access import Access
-
-
-@cache
-def _build(named: str, _loader: object) -> Any:
-    """Build a group once, which takes longer than most commands. A test that replaces the loader gets its own."""
-    return get_command(program([named]))
+from ran import Cli, run_here
 
 
 @pytest.fixture
@@ -37,20 +27,9 @@ def cli(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cli]:
     # A wide terminal keeps help text from wrapping inside an expected string.
     monkeypatch.setenv("COLUMNS", "200")
     handlers, level = logging.root.handlers[:], logging.root.level
-    monkeypatch.setattr("typer.testing._get_command", lambda built: built)
     # The check needs more connections than the command itself, so a test repeats it only until it passes.
     monkeypatch.setattr(Access, "check", cache(Access.check))
-
-    def run(*arguments: object) -> Ran:
-        words = [str(argument) for argument in arguments]
-        named = next((word for word in words if not word.startswith("-")), "")
-        result = CliRunner().invoke(_build(named, operations.load_operations), words)
-        # A bug, or an exception that pytest has to see.
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        return Ran(result.exit_code, result.stdout, result.stderr)
-
-    yield run
+    yield run_here
     structlog.reset_defaults()
     logging.root.handlers[:] = handlers
     logging.root.setLevel(level)

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ran import Cli, Ran
 
 from postseal.cli import own_device
 from postseal.device.storage.conditions import condition_log
+from ran import Cli, Ran
 
 Decide = Callable[..., dict[str, Any]]
 PARSER = own_device.parser()

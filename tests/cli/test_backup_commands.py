@@ -7,7 +7,6 @@ from typing import Any, TextIO
 from unittest.mock import patch
 
 import pytest
-from ran import Cli
 
 from databases import empty_database
 from fleet import as_owner, enrol
@@ -15,6 +14,7 @@ from made_home import put_made_home
 from postseal.database.access import Access
 from postseal.database.migrate import Migration, migrations
 from postseal.recovery.backup import MAY_LACK_CHANGES, STANDBY_BEHIND, Manifest, back_up
+from ran import Cli
 
 VERSION = migrations()[-1].version
 

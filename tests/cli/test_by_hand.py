@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from ran import Cli
 
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
+from ran import Cli
 
 WITHOUT_SERVER_EXTRA = """
 import sys
@@ -22,7 +22,7 @@ main()
 
 
 def run_light(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run `postseal` without the server extra, except for the argument parser."""
+    """Run `postseal` without the server extra."""
     command = [sys.executable, "-c", WITHOUT_SERVER_EXTRA, *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 

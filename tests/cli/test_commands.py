@@ -11,7 +11,6 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from ran import Cli
 
 from fleet import Device, as_owner, enrol, issue
 from postseal.cli.output import one_line_errors
@@ -22,6 +21,7 @@ from postseal.errors import Unavailable
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
+from ran import Cli
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 SECOND_MS = 1000

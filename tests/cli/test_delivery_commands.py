@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 import pytest
-from ran import Cli, Ran
 from running import on, started
 
 from fleet import as_owner, issue
@@ -15,6 +14,7 @@ from postseal.delivery import dead_letters
 from postseal.errors import DatabaseBusy, TenantFenced
 from postseal.rules.delivery import Code
 from postseal.wire import ed25519
+from ran import Cli, Ran
 
 
 def test_local_and_remote_commands_agree(

@@ -10,7 +10,6 @@ from pathlib import Path
 from uuid import UUID
 
 import pytest
-from ran import Cli
 from running import DEADLINE_S, POSTSEAL, started
 
 from postseal.delivery.push.http import HttpSender, PushRequest
@@ -19,6 +18,7 @@ from postseal.rules.delivery import Code
 from postseal.settings import read_networks
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, wrap
+from ran import Cli
 
 SEED = bytes(range(32))
 SHARED, PAIR = make_secret(Scheme.V1), make_secret(Scheme.V1A)

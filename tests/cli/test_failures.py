@@ -16,7 +16,6 @@ from unittest.mock import Mock
 import pytest
 from psycopg import OperationalError, sql
 from psycopg.conninfo import make_conninfo
-from ran import Cli
 from running import POSTSEAL, on
 
 from fleet import as_owner, enrol
@@ -29,6 +28,7 @@ from postseal.database.pool import Database, Part, connect
 from postseal.database.postmaster import MAX_CONNECTIONS
 from postseal.service.compose import connections_per_process
 from postseal.settings import Settings
+from ran import Cli
 
 CANARY = "c4nary-pa55word"
 
@@ -161,7 +161,7 @@ def test_port_in_use_is_reported_before_startup(on_database: Cli, monkeypatch: p
 
 
 def test_invalid_json_names_the_argument(cli: Cli) -> None:
-    assert "Invalid value for JSON: " in cli("command", "send", "acme", "apollo", "d1", "acme.fan", "{'on':1}").err
+    assert "argument JSON: " in cli("command", "send", "acme", "apollo", "d1", "acme.fan", "{'on':1}").err
 
 
 def test_too_many_processes_for_the_embedded_database_fail_startup(
@@ -299,7 +299,7 @@ def test_a_database_in_another_encoding_is_refused(
 @pytest.mark.parametrize(
     "command",
     [("tenant", "list", "--config"), ("verify", "--signatures"), ("device", "status")],
-    ids=["ours", "typer", "argparse"],
+    ids=["setting", "server command", "device command"],
 )
 def test_a_misplaced_secret_is_not_echoed(command: tuple[str, ...]) -> None:
     secret = "c4nary" * 4
@@ -314,15 +314,15 @@ def test_a_misplaced_secret_is_not_echoed(command: tuple[str, ...]) -> None:
 @pytest.mark.parametrize(
     ("command", "encoding"),
     [
-        pytest.param(("tenant", "list"), "ascii", id="typer argument"),
-        pytest.param(("device", "status"), "utf-8", id="argparse argument"),
-        pytest.param((), "utf-8", id="typer command"),
-        pytest.param(("device", "outbox"), "ascii", id="argparse command"),
-        pytest.param(("verify", "--signatures"), "ascii", id="typer value"),
+        pytest.param(("tenant", "list"), "ascii", id="server argument"),
+        pytest.param(("device", "status"), "utf-8", id="device argument"),
+        pytest.param((), "utf-8", id="server command"),
+        pytest.param(("device", "outbox"), "ascii", id="device command"),
+        pytest.param(("verify", "--signatures"), "ascii", id="server value"),
     ],
 )
 def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encoding: str) -> None:
-    """Regression: Typer wrote past the filter if stderr was ASCII, and the filter missed these forms."""
+    """Regression: the parser wrote past the filter if stderr was ASCII, and the filter missed these forms."""
     token = ("c4nary" * 8)[:43]
     misplaced = [
         "https://user:a 'c4nary\" \\@host",
@@ -345,7 +345,7 @@ def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encod
 
 
 def test_a_wrong_choice_lists_the_choices(cli: Cli) -> None:
-    assert "Invalid value for '--signatures': 'x' is not one of 'all'," in cli("verify", "--signatures", "x").err
+    assert "--signatures: invalid choice: 'x' (choose from 'all'," in cli("verify", "--signatures", "x").err
 
 
 def test_json_in_an_argument_is_not_taken_for_a_login(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -398,7 +398,7 @@ def test_a_full_disk_is_reported_with_a_remedy(capsys: pytest.CaptureFixture[str
 def test_an_empty_option_names_neither_the_working_directory_nor_every_address(cli: Cli, command: str) -> None:
     ran = cli(*command.split(), "")
     assert ran.code == 2
-    assert f"'{command.rsplit(maxsplit=1)[-1]}': The value is empty" in ran.err
+    assert f"{command.rsplit(maxsplit=1)[-1]}: The value is empty" in ran.err
 
 
 @pytest.mark.parametrize("embedded", ["--config", "--to"])

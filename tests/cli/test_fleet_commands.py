@@ -6,11 +6,11 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
-from ran import Cli
 from running import DEADLINE_S, on, started
 
 from fleet import as_owner, enrol
 from postseal.database.access import Access
+from ran import Cli
 
 PROBLEMS = {
     "silent": "last_seen_at = now() - interval '1 hour'",

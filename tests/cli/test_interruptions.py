@@ -15,7 +15,6 @@ from unittest.mock import Mock
 
 import psycopg
 import pytest
-from ran import Cli
 from running import DEADLINE_S, POSTSEAL, on, started
 from test_commands import send
 from test_program import is_running
@@ -29,6 +28,7 @@ from postseal.errors import TENANT_FENCED, Unavailable
 from postseal.private_files import write_private
 from postseal.registry import signing_keys
 from postseal.registry.operation import Operator
+from ran import Cli
 from until import until
 
 pytestmark = pytest.mark.system

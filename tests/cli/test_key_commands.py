@@ -9,7 +9,6 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from ran import Cli
 from running import POSTSEAL
 from test_commands import send
 
@@ -19,6 +18,7 @@ from postseal.database.access import Access
 from postseal.errors import Unavailable
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
+from ran import Cli
 
 DAY_MS = 86_400_000
 

@@ -5,12 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ran import Cli
 
 from fleet import enrol
 from postseal.database.access import Access
 from postseal.registry import kinds
 from postseal.registry.kind_schemas import infer_schema
+from ran import Cli
 
 
 def test_an_inferred_schema_is_stored_shown_and_removed(

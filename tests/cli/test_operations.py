@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from ran import Cli
 
 from postseal.registry.fields import Request, Result
 from postseal.registry.operation import Operator, Table, load_operations, operation
+from ran import Cli
 
 
 class Count(Result):

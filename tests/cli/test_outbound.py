@@ -15,7 +15,6 @@ from uuid import uuid4
 import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
-from ran import Cli
 
 from applications import new_application
 from fleet import as_owner
@@ -31,6 +30,7 @@ from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.backlog import Gauges, read_dead, read_pending
 from postseal.wire import ed25519
+from ran import Cli
 
 URL = "https://receiver.example.net/hook"
 

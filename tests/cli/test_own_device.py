@@ -20,7 +20,6 @@ from uuid import uuid4
 
 import pytest
 from own_machine import HEARTBEAT, Decide, Machine, Service
-from ran import Cli
 from running import DEADLINE_S, POSTSEAL, started
 
 from fleet import as_owner
@@ -32,6 +31,7 @@ from postseal.device.sending.sender import SyncReport
 from postseal.device.storage.home import Home
 from postseal.device.storage.repair import NO_CHECKSUM
 from postseal.errors import RETRIES, OutboxFull
+from ran import Cli
 from until import until
 
 pytestmark = pytest.mark.system
@@ -556,7 +556,7 @@ def test_an_oversized_event_is_listed_briefly_with_the_payload_limit(device: Mac
 
 ALONE = """
 import sys
-for missing in ("typer", "psycopg", "structlog", "starlette"):
+for missing in ("rich", "psycopg", "structlog", "starlette"):
     sys.modules[missing] = None
 from postseal.cli import main
 sys.argv = ["postseal", *sys.argv[1:]]

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 from own_machine import HEARTBEAT, Machine, Service, invitation_code
-from ran import Cli
 
 from postseal.cli import own_device
 from postseal.device.logs import log
 from postseal.device.storage.home import Home
+from ran import Cli
 
 pytestmark = pytest.mark.system
 

@@ -10,7 +10,6 @@ from unittest.mock import Mock
 
 import pytest
 from own_machine import HEARTBEAT, Machine, invitation_code
-from ran import Cli
 
 from postseal.cli import own_device
 from postseal.device import Status, Unreachable, client
@@ -19,6 +18,7 @@ from postseal.device.network.http import HttpClient
 from postseal.device.sending.outbox import Stream
 from postseal.device.status import _derived_conditions
 from postseal.wire.proofs import generate_credential
+from ran import Cli
 
 pytestmark = pytest.mark.system
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from ran import Cli
 from running import DEADLINE_S, POSTSEAL, on, started
 from test_commands import send
 
@@ -20,6 +19,7 @@ from postseal.cli.program import NOUNS, VERBS
 from postseal.cli.supervisor import CHILD_PROGRAM
 from postseal.database.access import Access
 from postseal.database.data_dir import Home
+from ran import Cli
 from until import until
 
 
@@ -46,7 +46,7 @@ def ran(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]
 def test_a_command_imports_only_what_it_needs(line: str, unneeded: set[str]) -> None:
     script = "import atexit, sys; from postseal.cli import main; atexit.register(lambda: print(*sys.modules)); main()"
     output = subprocess.check_output([sys.executable, "-c", script, *line.split()], text=True, timeout=DEADLINE_S)
-    assert set(output.splitlines()[-1].split()) & {"typer", *unneeded} == {"typer"}
+    assert set(output.splitlines()[-1].split()) & {"argparse", *unneeded} == {"argparse"}
 
 
 def test_ctrl_c_during_the_definition_of_a_class_prints_no_traceback() -> None:
@@ -77,7 +77,7 @@ def test_help_describes_every_command(cli: Cli) -> None:
 
 @pytest.mark.parametrize("noun", NOUNS)
 def test_group_help_has_one_complete_line_per_command(cli: Cli, noun: str) -> None:
-    lines = [line for line in cli(noun, "--help").text.partition("\nCommands")[2].splitlines() if line.startswith("  ")]
+    lines = [line for line in cli(noun, "--help").text.partition("\ncommands")[2].splitlines() if line.startswith("  ")]
     assert lines
     assert all(line.endswith(".") and not line.endswith("...") for line in lines)
 

@@ -15,7 +15,6 @@ from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
-from ran import Cli
 from running import DEADLINE_S, on, started
 
 from device.hostile import answer, between, forward, listening, problem, responding
@@ -30,6 +29,7 @@ from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 from postseal.wire.proofs import generate_credential
+from ran import Cli
 from until import until
 
 

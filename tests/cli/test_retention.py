@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ran import Cli
 from running import DEADLINE_S, POSTSEAL, on, started
 
 from fleet import Device, as_owner, enrol
 from postseal.database.access import Access
+from ran import Cli
 from until import until
 
 
@@ -176,7 +176,7 @@ def test_progress_bar_goes_to_a_terminal_on_stderr(access: Access, device: Devic
         os.close(terminal)
         assert json.loads(sweep.communicate()[0])["swept"] == 1200
     assert "sweeping" in shown
-    assert "100%" in shown
+    assert "1200/1200" in shown
 
 
 def test_sweep_runs_until_sigterm(access: Access, device: Device) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+
 from ran import Cli
 
 AS_ROOT = os.geteuid() == 0

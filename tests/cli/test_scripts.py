@@ -10,11 +10,11 @@ from codecs import BOM_UTF8
 from pathlib import Path
 
 import pytest
-from ran import Cli
 from running import DEADLINE_S, POSTSEAL
 
 from postseal.cli.output import confirm
 from postseal.registry.kind_schemas import parse_schema
+from ran import Cli
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from ran import Cli
 from running import on
 
 from applications import new_application
@@ -22,6 +21,7 @@ from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT
 from postseal.errors import Receipt, StartupError
 from postseal.service.compose import running_service
 from postseal.settings import Settings
+from ran import Cli
 
 OVERLOADS = (
     "pg_has_role(text, text)",

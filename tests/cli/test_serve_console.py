@@ -6,11 +6,11 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
-from ran import Cli
 from running import DEADLINE_S, on, started
 
 from fleet import as_owner, enrol
 from postseal.database.access import Access
+from ran import Cli
 from sender import ENVELOPE
 from until import until
 

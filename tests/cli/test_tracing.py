@@ -19,7 +19,6 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 from opentelemetry.sdk.trace import TracerProvider, export, sampling
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from ran import Cli
 from running import DEADLINE_S, started
 
 from outgoing import decision, new_tenant
@@ -29,6 +28,7 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.device import Device
 from postseal.device.enrolment import enrol
 from postseal.device.storage.home import Home
+from ran import Cli
 from until import until
 
 PARENT = f"00-{'ab' * 16}-{'cd' * 8}-01"

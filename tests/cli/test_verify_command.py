@@ -6,7 +6,6 @@ import signal
 from pathlib import Path
 
 import pytest
-from ran import Cli
 from running import DEADLINE_S, on, started
 from test_program import is_running
 
@@ -16,6 +15,7 @@ from postseal import logs
 from postseal.cli.command import open_session
 from postseal.database.access import Access
 from postseal.recovery.verify import MAX_REPORTED
+from ran import Cli
 from until import until, waits_for_lock
 
 

@@ -4,12 +4,12 @@ import re
 from pathlib import Path
 
 import pytest
-from ran import Cli
 
 from fleet import as_owner
 from outgoing import new_tenant
 from postseal.database.access import Access
 from postseal.delivery.push.secrets import load_deployment_key
+from ran import Cli
 
 
 def test_documented_commands_succeed(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -16,11 +16,9 @@ import psycopg
 import pytest
 import structlog
 import tables
-from typer.testing import CliRunner
 
 from fleet import Device, as_owner, enrol, issue
 from outgoing import Destination, delivery_request, new_destination
-from postseal.cli.program import program
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
 from postseal.feed.subscriptions import SubscriptionSettings, ensure
@@ -31,6 +29,7 @@ from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import to_base64url
+from ran import run_here
 
 PAGE = (tables.DOCS / "runbooks" / "compromised-key.md").read_text()
 BLOCKS: list[tuple[str, str]] = re.findall(r"<!-- run: (\w+) -->\n```sh\n(.*?)```", PAGE, re.DOTALL)
@@ -50,9 +49,9 @@ class Operator:
     def _typed(self, words: list[str]) -> str:
         if words[0] != "postseal":
             return subprocess.run(words, check=True, capture_output=True, text=True).stdout
-        result = CliRunner().invoke(program(words[1:]), words[1:])
-        assert result.exit_code == 0, (words, result.output)
-        return result.stdout
+        result = run_here(*words[1:])
+        assert result.code == 0, (words, result.err)
+        return result.out
 
 
 @pytest.fixture
@@ -106,8 +105,8 @@ def test_a_compromised_signing_key_is_replaced(deployment: Access, tmp_path: Pat
     A device that trusted the previous key set trusts the new key and rejects the stolen key.
     """
     destination = new_destination(deployment)
-    made = CliRunner().invoke(program(["key"]), ["key", "create", "acme", "--json"])
-    old = json.loads(made.stdout)["keyid"]
+    made = run_here("key", "create", "acme", "--json")
+    old = json.loads(made.out)["keyid"]
     enqueue_one(deployment, destination, tmp_path)
     before = keyset.trust_on_first_use(served_keyset(deployment, tmp_path), tenant="acme")
     names = {"TENANT": "acme", "PROJECT": "apollo", "OLD": old, "SIGNING_KEYS": str(tmp_path / "signing")}
@@ -140,7 +139,7 @@ def test_a_compromised_device_key_is_replaced(deployment: Access):
         "SEQUENCE": "3",
     }
     words = ["device", "invite", "acme", device.name, "--project", "apollo", "--add-key"]
-    assert CliRunner().invoke(program(words), words).exit_code == 0
+    assert run_here(*words).code == 0
     withdrawn, *printed = Operator(names).run("device")
     assert "withdrawn" in withdrawn
     assert device.keyid in printed[0]
@@ -155,8 +154,8 @@ def test_invitations_are_withdrawn_after_an_operator_credential_leaks(deployment
     for tenant in ("acme", "other"):
         enrol(deployment, tenant=tenant)
         words = ["device", "invite", tenant, f"new-{tenant}", "--project", "apollo"]
-        assert CliRunner().invoke(program(words), words).exit_code == 0
-    listed = CliRunner().invoke(program(words := ["device", "invitations", "acme"]), words).stdout
+        assert run_here(*words).code == 0
+    listed = run_here("device", "invitations", "acme").out
     assert [line.split()[0] for line in listed.splitlines()] == ["device", "new-acme"]
     ended, _, withdrawn, *_ = Operator({"TENANT": "acme"}).run("operator")
     assert (ended, withdrawn) == ("0 ended\n", "1 withdrawn\n")
@@ -170,7 +169,7 @@ def test_invitations_are_withdrawn_after_an_operator_credential_leaks(deployment
 
 def test_a_stolen_sender_is_traced_to_its_keys_and_replacements(deployment: Access, tmp_path: Path):
     new_destination(deployment, "d1", mode="pull")
-    assert CliRunner().invoke(program(["key"]), ["key", "create", "acme"]).exit_code == 0
+    assert run_here("key", "create", "acme").code == 0
     own, stolen = (delivery_request("d1", replace_key="config") for _ in range(2))
 
     async def flow() -> None:
@@ -210,7 +209,7 @@ def test_the_subscriptions_of_a_stolen_consumer_are_deleted(deployment: Access):
 def test_the_devices_of_a_stolen_fleet_code_are_found_and_shut_out(deployment: Access):
     enrol(deployment)
     words = "fleet-code create acme kiosks --project apollo --max-devices 5 --expires-in 600 --json"
-    code = json.loads(CliRunner().invoke(program(["fleet-code"]), words).stdout)["code"]
+    code = json.loads(run_here(*words.split()).out)["code"]
 
     async def flow() -> None:
         key, limits = ed25519.public_key(ed25519.generate()), {"credential_lifetime_s": 600, "overlap_s": 0}

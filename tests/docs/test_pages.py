@@ -9,11 +9,9 @@ from functools import cache
 from io import StringIO
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import pytest
 import tables
-import typer
 
 from postseal.cli import ON_DEVICE, program
 from postseal.cli.own_device import parser
@@ -130,11 +128,10 @@ def test_commands_exist(named: tuple[str, str, str]):
 @cache
 def of_service(first: str, second: str) -> set[str]:
     """Return the options of a server command."""
-    group: Any = typer.main.get_command(program.program([first]))
-    found = group.commands[first]
-    if second and first in program.NOUNS:
-        found = found.commands[second]
-    return {option for parameter in found.params for option in parameter.opts + parameter.secondary_opts}
+    if first in program.NOUNS and not second:
+        return {"--help"}
+    found, _ = program.find_command([first, second])
+    return {"--help", *(name for parameter in found.parameters for name in parameter.names)}
 
 
 def on_device(verb: str, rest: str) -> set[str]:

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from importlib import import_module
+from importlib.util import find_spec
 from itertools import takewhile
 from typing import Any, TextIO
 
@@ -30,7 +31,6 @@ ON_DEVICE = {
     "rotate-key": "Switch to a new signing key.",
 }
 """The `postseal device` commands that run on the device itself."""
-REPEATED_OPTION = "takes only one value here. Give it once, or run one command for each value."
 
 # Matches the password or token in an argument that is a URL, up to its last @. A `{` before it indicates JSON.
 LOGIN = r"(?s)[^:{]*(?:://[^:/@]*)?((://|:).+@)"
@@ -43,8 +43,6 @@ class SecretFilter:
 
     Write errors are ignored, so that a full disk or a closed pipe does not stop a command halfway.
     """
-
-    buffer = None  # On a Windows console or with ASCII encoding, Typer would use `buffer` and bypass the filter.
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -196,17 +194,18 @@ def _switch_user(user: str) -> None:
 
 def _program(words: list[str]) -> None:
     """Run a server command, or explain how to install it."""
+    named = list(takewhile(lambda word: not word.startswith("-"), words[:2]))
+    if named in ([], ["device"]) and not find_spec("psycopg"):
+        import_module("postseal.cli.own_device").run(["--help"])
     try:
         with _loading():
-            run = import_module("postseal.cli.program").program(words)
+            program = import_module("postseal.cli.program")
+            command, arguments = program.find_command(words)
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("postseal"):
             raise
-        named = list(takewhile(lambda word: not word.startswith("-"), words[:2]))
-        if named in ([], ["device"]):
-            import_module("postseal.cli.own_device").run(["--help"])
         sys.exit(f"postseal: {' '.join(named)} needs the server extra: run `pip install '.[server]'` in the repository")
-    run()
+    program.run(command, arguments)
 
 
 @contextmanager

@@ -7,17 +7,22 @@ import shutil
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from inspect import Signature, signature
+from functools import wraps
 from pathlib import Path
-from typing import Annotated, Any, cast
+from typing import Any
 
 import psycopg
 import structlog
 from psycopg.conninfo import conninfo_to_dict
-from typer import Argument, BadParameter, Option, Typer
 
 from postseal import logs
-from postseal.cli.output import Record, one_line_errors, print_json, print_record, say
+from postseal.cli.output import Record, print_json, print_record, say
+from postseal.cli.parsing import (
+    JSON,
+    Command,
+    Parameter,
+    command,
+)
 from postseal.database.access import Access, open_access
 from postseal.database.data_dir import Home, home_of
 from postseal.database.pool import Database, Part, conninfo_for
@@ -26,13 +31,18 @@ from postseal.errors import StartupError, Unavailable
 from postseal.private_files import exists
 from postseal.process import defer_signals, explaining_forced_exit, run_until_signal
 from postseal.settings import Settings, load_settings
-from postseal.wire.envelope import KEYID
 
 DATABASE_VARIABLES = ("POSTSEAL_CONFIG", "POSTSEAL_DATABASE_URL", "POSTSEAL_DATA_DIR")
 FULL_DISK_BYTES = 32 << 20  # Two WAL segments. PostgreSQL deletes a segment that it could not complete.
 
-TenantName = Annotated[str, Argument(metavar="TENANT", description="The tenant.", show_default=False)]
-ProjectName = Annotated[str, Argument(metavar="PROJECT", description="The project.", show_default=False)]
+TENANT = Parameter("tenant", "The tenant.")
+PROJECT = Parameter("project", "The project.")
+SESSION_OPTIONS = (
+    JSON,
+    Parameter("--data-dir", "Data directory of the embedded database.", metavar="FOLDER"),
+    Parameter("--database-url", "External PostgreSQL. Use POSTSEAL_DATABASE_URL if it has a password.", metavar="URL"),
+    Parameter("--config", "Settings in a TOML file.", metavar="FILE", type=Path),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,16 +121,7 @@ def _warn_of_full_disk(home: Path) -> None:
 
 
 def open_session(
-    *,
-    as_json: Annotated[bool, Option("--json", description="Print JSON.")] = False,
-    data_dir: Annotated[
-        str | None, Option(metavar="FOLDER", description="Data directory of the embedded database.")
-    ] = None,
-    database_url: Annotated[
-        str | None,
-        Option(metavar="URL", description="External PostgreSQL. Use POSTSEAL_DATABASE_URL if it has a password."),
-    ] = None,
-    config: Annotated[Path | None, Option(metavar="FILE", description="Settings in a TOML file.")] = None,
+    *, as_json: bool = False, data_dir: str | None = None, database_url: str | None = None, config: Path | None = None
 ) -> Session:
     """Build a session from the common options, the environment and the settings file."""
     overrides = {"data_dir": data_dir, "database_url": database_url}
@@ -171,40 +172,31 @@ def describe_database(settings: Settings) -> str:
     return f"the database ({' '.join(f'{name}={parts[name]}' for name in names if name in parts)})"
 
 
-def _check_arguments(given: dict[str, Any]) -> None:
-    """Reject text that is not valid UTF-8, and a mistyped option that `takes_keyid` has turned into an argument."""
-    for name, value in given.items():
-        for text in map(str, cast("list[Any]", value) if isinstance(value, list) else [value]):
-            try:
-                text.encode()
-            except UnicodeEncodeError:
-                raise BadParameter("Arguments must be valid UTF-8.") from None
-            if name == "keyid" and text.startswith("-") and not KEYID.fullmatch(text):
-                raise BadParameter("an argument that begins with a hyphen is neither an option nor a key id")
+def session_command(name: str, *parameters: Parameter) -> Callable[[Callable[..., None]], Command]:
+    """Like `command`, but add the options that select a database. The function's first argument is the Session."""
+
+    def decorate(function: Callable[..., None]) -> Command:
+        @command(name, *parameters, *SESSION_OPTIONS)
+        @wraps(function)
+        def run(
+            *, as_json: bool, data_dir: str | None, database_url: str | None, config: Path | None, **own: Any
+        ) -> None:
+            logs.configure("error")
+            function(open_session(as_json=as_json, data_dir=data_dir, database_url=database_url, config=config), **own)
+
+        return run
+
+    return decorate
 
 
-def command(
-    app: Typer, name: str, *, takes_keyid: bool = False
-) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Register a function as a command with the common options. Its first parameter receives the Session.
+@contextmanager
+def progress_bar() -> Generator[Callable[[str, int, int], None]]:
+    """Show progress if stderr is a terminal. Yield a function that takes a label, a count and a total."""
+    from rich import progress  # noqa: PLC0415 - other commands start faster without it
+    from rich.console import Console  # noqa: PLC0415 - the same
 
-    Key ids can start with a hyphen, so `takes_keyid` treats unknown options as arguments.
-    """
-
-    def add(function: Callable[..., None]) -> Callable[..., None]:
-        common = signature(open_session).parameters
-        _, *own = signature(function).parameters.values()
-
-        def run(**given: Any) -> None:
-            with one_line_errors():
-                _check_arguments(given)
-                logs.configure("error")
-                session = open_session(**{option: given.pop(option) for option in common})
-                function(session, **given)
-
-        run.__doc__ = function.__doc__
-        run.__signature__ = Signature([*own, *common.values()])  # pyright: ignore[reportFunctionMemberAccess] - inspect.signature reads it
-        app.command(name, context_settings={"ignore_unknown_options": takes_keyid})(run)
-        return function
-
-    return add
+    console = Console(stderr=True)
+    columns = ("{task.description}", progress.BarColumn(), progress.MofNCompleteColumn(), progress.TimeElapsedColumn())
+    with progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
+        task = bar.add_task("", total=None)
+        yield lambda step, done, total: bar.update(task, description=step, completed=done, total=total)

@@ -17,13 +17,12 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 from uuid import uuid4
 
-from typer import Option, Typer
-
+from postseal.cli import parsing
 from postseal.cli.demo_fleet import ADMIN_API, API, PROJECT, TENANT, running_fleet
-from postseal.cli.output import echo, fail, one_line_errors
+from postseal.cli.output import echo, fail
 from postseal.device import Command, Device
 from postseal.process import list_stop_signals
 from postseal.wire import ed25519
@@ -50,8 +49,6 @@ Try this in a second terminal:
   POSTSEAL_CONSOLE_URL={consoleUrl} {program} console login
 """
 
-app = Typer()
-
 
 @dataclass(frozen=True, repr=False)
 class Client:
@@ -73,13 +70,12 @@ class Client:
             return json.loads(connection.getresponse().read() or "null")
 
 
-@app.command("demo")
-@one_line_errors()
-def demo(
-    *,
-    once: Annotated[bool, Option("--once", description="Exit after the last step.")] = False,
-    port: Annotated[int, Option(ge=0, le=65_535, description="Port to listen on; 0 picks a free port.")] = 0,
-) -> None:
+@parsing.command(
+    "demo",
+    parsing.flag("--once", "Exit after the last step."),
+    parsing.Parameter("--port", "Port to listen on. Default: a free port.", type=parsing.between(0, 65_535), default=0),
+)
+def demo(*, once: bool, port: int) -> None:
     """Start everything and send real signed envelopes."""
     for number in list_stop_signals():
         signal.signal(number, signal.default_int_handler)  # Clean up as after Ctrl-C.

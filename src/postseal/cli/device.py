@@ -3,12 +3,14 @@
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated
 
-from typer import Argument, BadParameter, Option, Typer
-
-from postseal.cli.command import Session, TenantName, command
+from postseal.cli.command import TENANT, Session, session_command
 from postseal.cli.output import describe_change, output_errors, record, say
+from postseal.cli.parsing import (
+    Parameter,
+    UsageError,
+    flag,
+)
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError, Reason, Refused, TenantFenced, Unavailable
 from postseal.private_files import write_private
@@ -19,29 +21,31 @@ from postseal.registry.operation import Operator
 from postseal.wire import ed25519
 from postseal.wire.proofs import sign_proof
 
-Account = Annotated[
-    str | None, Option(metavar="ACCOUNT", description="The account of a new device; by default its own id.")
-]
-AddKey = Annotated[bool, Option("--add-key", description="Enrol a device again. Name all of its projects.")]
 
-app = Typer()
-
-
-@command(app, "enroll")
+@session_command(
+    "device enroll",
+    TENANT,
+    Parameter("device", "The device."),
+    Parameter("--project", "A project. Can be repeated.", action="append", required=True),
+    flag("--generate", "Generate the key on this machine. Required."),
+    Parameter("--key-out", "New file for the private key.", metavar="FILE", type=Path, required=True),
+    Parameter("--account", "The account of a new device; by default its own id."),
+    flag("--add-key", "Enrol a device again. Name all of its projects."),
+)
 def enroll(
     session: Session,
-    tenant: TenantName,
-    device: Annotated[str, Argument(metavar="DEVICE", description="The device.")],
-    project: Annotated[list[str], Option("--project", metavar="PROJECT", description="A project. Can be repeated.")],
     *,
-    generate: Annotated[bool, Option("--generate", description="Generate the key on this machine. Required.")] = False,
-    key_out: Annotated[Path, Option(metavar="FILE", description="New file for the private key.", show_default=False)],
-    account: Account = None,
-    add_key: AddKey = False,
+    tenant: str,
+    device: str,
+    project: list[str],
+    generate: bool,
+    key_out: Path,
+    account: str | None,
+    add_key: bool,
 ) -> None:
     """Generate a key file and enrol a device with it."""
     if not generate:
-        raise BadParameter("Add --generate to create the key on this machine, or use `device invite`.")
+        raise UsageError("Add --generate to create the key on this machine, or use `device invite`.")
     seed = ed25519.generate()
     public_key = ed25519.public_key(seed)
     advice, warnings = "", set[str]()

@@ -3,12 +3,17 @@
 import os
 import signal
 from pathlib import Path
-from typing import Annotated
 
-from typer import BadParameter, Option, Typer
-
-from postseal.cli.output import echo, fail, one_line_errors, print_json
-from postseal.cli.program import parse_folder, parse_text
+from postseal.cli.output import echo, fail, print_json
+from postseal.cli.parsing import (
+    Parameter,
+    UsageError,
+    between,
+    command,
+    flag,
+    parse_folder,
+    parse_text,
+)
 from postseal.delivery.push.secrets import Verifier
 from postseal.receiver import Echo, EnvelopeKeys, Result, fetch_key_set, listen
 from postseal.registry.kind_schemas import load_kinds
@@ -16,37 +21,44 @@ from postseal.wire.payload import NO_KINDS
 
 STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM}
 
-app = Typer()
 
-
-@app.command("echo")
-@one_line_errors()
+@command(
+    "echo",
+    Parameter(
+        "--keys",
+        "The tenant's key set (/v1/keys). A URL is sent ECHO_AUTHORIZATION.",
+        metavar="FILE|URL",
+        required=True,
+    ),
+    Parameter("--secret", "File with the whsec_ secret; or ECHO_SECRET.", metavar="FILE", type=Path),
+    Parameter("--public-key", "The destination's public key.", metavar="whpk_…"),
+    Parameter(
+        "--host", "Address to listen on. Default: 127.0.0.1.", metavar="ADDRESS", type=parse_text, default="127.0.0.1"
+    ),
+    Parameter("--port", "Port to listen on. Default: a free port.", type=between(0, 65_535), default=0),
+    Parameter("--audience", "Accept only this destination.", metavar="DESTINATION"),
+    Parameter("--kinds", "Check custom kinds against these schemas.", metavar="FOLDER", type=parse_folder),
+    Parameter(
+        "--fail-first", "Fail this many attempts of each delivery.", metavar="N", type=between(0, 100), default=0
+    ),
+    flag("--json", "Print one JSON object per line.", dest="as_json"),
+)
 def receive(
     *,
-    keys: Annotated[
-        str,
-        Option(metavar="FILE|URL", description="The tenant's key set (/v1/keys). A URL is sent ECHO_AUTHORIZATION."),
-    ],
-    secret: Annotated[
-        Path | None, Option(metavar="FILE", description="File with the whsec_ secret; or ECHO_SECRET.")
-    ] = None,
-    public_key: Annotated[str | None, Option(metavar="whpk_…", description="The destination's public key.")] = None,
-    host: Annotated[
-        str, Option(metavar="ADDRESS", parser=parse_text, description="Address to listen on.")
-    ] = "127.0.0.1",
-    port: Annotated[int, Option(ge=0, le=65_535, description="Port to listen on; 0 picks a free port.")] = 0,
-    audience: Annotated[str | None, Option(metavar="DESTINATION", description="Accept only this destination.")] = None,
-    kinds: Annotated[
-        Path | None,
-        Option(metavar="FOLDER", parser=parse_folder, description="Check custom kinds against these schemas."),
-    ] = None,
-    fail_first: Annotated[int, Option(ge=0, le=100, description="Fail this many attempts of each delivery.")] = 0,
-    as_json: Annotated[bool, Option("--json", description="Print one JSON object per line.")] = False,
+    keys: str,
+    secret: Path | None,
+    public_key: str | None,
+    host: str,
+    port: int,
+    audience: str | None,
+    kinds: Path | None,
+    fail_first: int,
+    as_json: bool,
 ) -> None:
     """Receive deliveries and check their signatures, until interrupted."""
     shared = secret.read_text("utf-8-sig", "replace") if secret else os.environ.get("ECHO_SECRET")
     if not shared and not public_key:
-        raise BadParameter("Pass --public-key or --secret, or set ECHO_SECRET.")
+        raise UsageError("Pass --public-key or --secret, or set ECHO_SECRET.")
     try:
         verifier = Verifier(text.strip() for text in (shared, public_key) if text)
         key_set = EnvelopeKeys(lambda: fetch_key_set(keys, os.environ.get("ECHO_AUTHORIZATION")))

@@ -5,34 +5,45 @@ import sys
 import time
 import uuid
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
-from typer import Argument, Option, Typer
-
-from postseal.cli.output import echo, one_line_errors, print_json, print_record
+from postseal.cli.output import echo, print_json, print_record
+from postseal.cli.parsing import (
+    JSON,
+    Parameter,
+    between,
+    command,
+    flag,
+)
 from postseal.errors import AdminError, Reason
 from postseal.wire import ed25519
-from postseal.wire.envelope import canonical_json, parse_object, sign_payload, unwrap, wrap
+from postseal.wire.envelope import MAX_INTEGER, canonical_json, parse_object, sign_payload, unwrap, wrap
 from postseal.wire.payload import parse_payload
 
-app = Typer()
 
-
-@app.command()
-@one_line_errors()
+@command(
+    "envelope seal",
+    Parameter("tenant", "The tenant."),
+    Parameter("project", "The project."),
+    Parameter("device", "The device; with --delivery, the destination."),
+    Parameter("sequence", "The stream's next sequence.", type=between(1, MAX_INTEGER)),
+    Parameter("--key", "The private key, PKCS#8 PEM.", metavar="FILE", type=Path, required=True),
+    Parameter("--data", "The event's data; by default a heartbeat.", metavar="JSON"),
+    Parameter("--event-id", "Default: random.", metavar="UUID"),
+    Parameter("--idempotency-key", "Default: random.", metavar="KEY"),
+    flag("--delivery", "Sign a delivery. The key must be one of the tenant's signing keys."),
+)
 def seal(
-    tenant: Annotated[str, Argument(metavar="TENANT", description="The tenant.")],
-    project: Annotated[str, Argument(metavar="PROJECT", description="The project.")],
-    device: Annotated[str, Argument(metavar="DEVICE", description="The device; with --delivery, the destination.")],
-    sequence: Annotated[int, Argument(ge=1, metavar="SEQUENCE", description="The stream's next sequence.")],
     *,
-    key: Annotated[Path, Option(metavar="FILE", description="The private key, PKCS#8 PEM.", show_default=False)],
-    data: Annotated[str | None, Option(metavar="JSON", description="The event's data; by default a heartbeat.")] = None,
-    event_id: Annotated[str | None, Option(metavar="UUID", description="Default: random.")] = None,
-    idempotency_key: Annotated[str | None, Option(metavar="KEY", description="Default: random.")] = None,
-    delivery: Annotated[
-        bool, Option("--delivery", description="Sign a delivery. The key must be one of the tenant's signing keys.")
-    ] = False,
+    tenant: str,
+    project: str,
+    device: str,
+    sequence: int,
+    key: Path,
+    data: str | None,
+    event_id: str | None,
+    idempotency_key: str | None,
+    delivery: bool,
 ) -> None:
     """Sign an event or a delivery and print its envelope."""
     try:
@@ -57,13 +68,8 @@ def seal(
     echo(wrap(envelope.payload, envelope.keyid, envelope.signature).decode())
 
 
-@app.command("open")
-@one_line_errors()
-def open_envelope(
-    file: Annotated[Path | None, Argument(metavar="[FILE]", description="Default: standard input.")] = None,
-    *,
-    as_json: Annotated[bool, Option("--json", description="Print JSON.")] = False,
-) -> None:
+@command("envelope open", Parameter("file", "Default: standard input.", nargs="?", type=Path), JSON)
+def open_envelope(*, file: Path | None, as_json: bool) -> None:
     """Print an envelope without verifying its signature."""
     body = (sys.stdin.buffer.read() if file is None else file.read_bytes()).rstrip(b"\n")
     envelope = unwrap(body)

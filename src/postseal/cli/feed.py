@@ -6,15 +6,19 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
-from typer import BadParameter, Option, Typer
 
-from postseal.cli.command import ProjectName, Session, TenantName, command
+from postseal.cli.command import PROJECT, TENANT, Session, session_command
 from postseal.cli.operations import RemoteService, RemoteUnavailable
 from postseal.cli.output import TRY_AGAIN, database_errors, echo, fail, print_json, say, text
-from postseal.cli.program import parse_text
+from postseal.cli.parsing import (
+    Parameter,
+    UsageError,
+    between,
+    flag,
+    parse_text,
+)
 from postseal.database.pool import Connection, Database, Part
 from postseal.errors import REPEATED_PAGE, AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
@@ -31,43 +35,41 @@ LONG_POLL_S = 20
 LONGEST_RETRY_S = 8.0
 GAPS = COLUMNS + "WHERE tenant = %s AND project = %s AND above <> '' AND NOT retired ORDER BY producer LIMIT 10"
 
-app = Typer()
 
-
-@command(app, "tail")
+@session_command(
+    "feed tail",
+    TENANT,
+    PROJECT,
+    Parameter("--device", "Only this device.", type=parse_text),
+    Parameter("--kind", "Only events of this kind.", type=parse_text),
+    Parameter("--after", "Start after this position.", metavar="POSITION", type=between(0, MAX_INTEGER), default=0),
+    Parameter("--check", "The `check` of the item at --after. It detects a restore.", default=""),
+    Parameter("--last", "Start N positions before the end.", metavar="N", type=between(0, MAX_INTEGER)),
+    flag("--follow", "Keep printing new events until interrupted."),
+    Parameter("--url --service-url", "Use this service, not the database."),
+    Parameter("--credential-file", "A consumer's credential. Default: POSTSEAL_CREDENTIAL.", metavar="FILE", type=Path),
+)
 @database_errors(TRY_AGAIN)
 def tail(
     session: Session,
-    tenant: TenantName,
-    project: ProjectName,
     *,
-    device: Annotated[
-        str | None, Option("--device", metavar="DEVICE", parser=parse_text, description="Only this device.")
-    ] = None,
-    kind: Annotated[
-        str | None, Option("--kind", metavar="KIND", parser=parse_text, description="Only events of this kind.")
-    ] = None,
-    after: Annotated[
-        int, Option(metavar="POSITION", ge=0, le=MAX_INTEGER, description="Start after this position.")
-    ] = 0,
-    check: Annotated[
-        str, Option("--check", metavar="CHECK", description="The `check` of the item at --after. It detects a restore.")
-    ] = "",
-    last: Annotated[int | None, Option(metavar="N", ge=0, description="Start N positions before the end.")] = None,
-    follow: Annotated[bool, Option("--follow", description="Keep printing new events until interrupted.")] = False,
-    url: Annotated[
-        str | None, Option("--url", "--service-url", metavar="URL", description="Use this service, not the database.")
-    ] = None,
-    credential_file: Annotated[
-        Path | None, Option(metavar="FILE", description="A consumer's credential. Default: POSTSEAL_CREDENTIAL.")
-    ] = None,
+    tenant: str,
+    project: str,
+    device: str | None,
+    kind: str | None,
+    after: int,
+    check: str,
+    last: int | None,
+    follow: bool,
+    url: str | None,
+    credential_file: Path | None,
 ) -> None:
     """Print a project's events. A line has position, time, device, sequence, kind and data.
 
     A stop signal can cut the last line. A script should ignore a line that has no line break.
     """
     if not re.fullmatch("[0-9a-f]*", check):  # The mismatch would be blamed on a restore.
-        raise BadParameter("expected characters of 0-9 and a-f", param_hint="--check")
+        raise UsageError("argument --check: expected characters of 0-9 and a-f")
     feed = FeedKey(tenant, project)
     print_from = partial(
         _print_feed,
@@ -100,7 +102,7 @@ def tail(
         with closing(RemoteService(url, credential_file, tenant, project)) as service:
             asyncio.run(print_from(read_remotely))
     elif credential_file is not None:
-        raise BadParameter("--credential-file requires --url")
+        raise UsageError("--credential-file requires --url")
     else:
         session.run(Part.INGEST, print_locally)
 

@@ -1,26 +1,27 @@
 """`postseal kind infer`, which runs its operation's code without a database."""
 
-from typing import Annotated
-
-from typer import Argument, Option, Typer
-
-from postseal.cli.output import echo, one_line_errors
+from postseal.cli.output import echo
+from postseal.cli.parsing import (
+    Parameter,
+    command,
+)
 from postseal.errors import AdminError, Reason
 from postseal.registry.kinds import DEFAULT_KIND, Examples, format_schema
 from postseal.wire.envelope import parse_object
 from postseal.wire.payload import CUSTOM_KIND
 
-app = Typer()
 
-
-@app.command()
-@one_line_errors()
-def infer(
-    examples: Annotated[list[str], Argument(metavar="JSON...", description="The data of one or more events.")],
-    kind: Annotated[
-        str, Option(metavar="NAME", description="The kind's name, unless the data has one.")
-    ] = DEFAULT_KIND,
-) -> None:
+@command(
+    "kind infer",
+    Parameter("examples", "The data of one or more events.", metavar="JSON", nargs="+"),
+    Parameter(
+        "--kind",
+        f"The kind's name, unless the data has one. Default: {DEFAULT_KIND}.",
+        metavar="NAME",
+        default=DEFAULT_KIND,
+    ),
+)
+def infer(*, examples: list[str], kind: str) -> None:
     """Print a schema for example data. Edit it, and pass it to `kind put`."""
     if not CUSTOM_KIND.fullmatch(kind):
         raise AdminError(Reason.REQUEST_INVALID, "--kind needs a lower-case name with a dot, such as acme.reading")

@@ -5,18 +5,16 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from inspect import Parameter, Signature
 from pathlib import Path
 from time import monotonic, sleep
-from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
+from typing import Any, Final, get_args, get_type_hints
 from uuid import uuid4
 
 import msgspec
 import psycopg
 from msgspec import inspect
-from typer import Argument, BadParameter, Option, Typer
 
-from postseal.cli.command import Session, command
+from postseal.cli.command import Session, session_command
 from postseal.cli.output import (
     OUTCOME_UNKNOWN,
     TRY_AGAIN,
@@ -32,6 +30,13 @@ from postseal.cli.output import (
     print_table,
     say,
     text,
+)
+from postseal.cli.parsing import (
+    Command,
+    Parameter,
+    UsageError,
+    between,
+    flag,
 )
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
@@ -61,6 +66,7 @@ from postseal.registry.operation import (
     path_parameters,
     render,
 )
+from postseal.wire.envelope import MAX_INTEGER
 
 Runner = Callable[[AnyOperation, Request], Any]
 Warn = Callable[[str], None]
@@ -127,16 +133,15 @@ class Usage:
         return " ".join([self.operation.command, *options])
 
 
-def add_operations(app: Typer, group: str) -> None:
-    """Add the commands of a group's operations to `app`."""
-    commands: dict[str, list[Usage]] = {}
+def build_commands(group: str) -> list[Command]:
+    """Return the commands of a group's operations. Operations with the same command name share one command."""
+    usages: dict[str, list[Usage]] = {}
     for operation in load_operations(group):
-        commands.setdefault(operation.command.split()[1], []).append(Usage.of(operation))
-    for name, usages in commands.items():
-        command(app, name, takes_keyid=any("keyid" in usage.arguments for usage in usages))(_callback(usages))
+        usages.setdefault(operation.command.split()[1], []).append(Usage.of(operation))
+    return [_build_command(f"{group} {name}", each) for name, each in usages.items()]
 
 
-def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
+def _build_command(command_name: str, usages: Sequence[Usage]) -> Command:
     def callback(
         session: Session,
         *,
@@ -151,7 +156,7 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         named = given if either_url is None else given | {"url": either_url}
         usage = next((usage for usage in usages if usage.accepts(named)), None)
         if usage is None:
-            raise BadParameter("use " + " or ".join(f"`{usage}`" for usage in usages))
+            raise UsageError("use " + " or ".join(f"`{usage}`" for usage in usages))
         operation = usage.operation
         if either_url is not None:
             service_url, given["url"] = _assign_url(usage, given, service_url, either_url)
@@ -179,9 +184,7 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
 
     variants = (f"{usage.operation.command}: {usage.operation.description}" for usage in usages[1:])
     callback.__doc__ = "\n\n".join([usages[0].operation.description, *variants])
-    session = Parameter("session", Parameter.POSITIONAL_ONLY)
-    callback.__signature__ = Signature([session, *_parameters(usages)])  # pyright: ignore[reportFunctionMemberAccess] - Typer reads it
-    return callback
+    return session_command(command_name, *_parameters(usages))(callback)
 
 
 def _say_stop(names: Sequence[str]) -> None:
@@ -260,62 +263,60 @@ def _report(session: Session, operation: AnyOperation, arguments: Document, inpu
 
 
 def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
-    """Declare the arguments and options of all usages to Typer. Defaults are left to the request type."""
-
-    def declare(name: str, kind: Any, info: Any) -> Parameter:
-        # Typer must not require `--webhook-url`, because `--url` can supply its value.
-        is_required = name != "url" and all(name in usage.required for usage in usages)
-        default = Parameter.empty if is_required else None
-        return Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, info])
-
+    """Declare the arguments and options of all usages. Defaults are left to the request type."""
+    # The parser must not require `--webhook-url`, because `--url` can supply its value.
+    required = usages[0].required.intersection(*(usage.required for usage in usages)) - {"url"}
     for name, field in {name: field for usage in usages for name, field in usage.arguments.items()}.items():
-        kind, attributes = _typer_type(field)
+        description, attributes = _describe(field)
         if any(name == usage.repeated for usage in usages):
-            kind, attributes["description"] = list[str], f"{field.description} Name one or more."
-        yield declare(name, kind, Argument(**attributes))
+            description += " Name one or more."
+            attributes["nargs"] = "+" if name in required else "*"
+        elif name not in required:
+            attributes["nargs"] = "?"
+        yield Parameter(name, description, **attributes)
     options = {name: field for usage in usages for name, field in usage.options.items()}
     for name, field in options.items():
-        kind, attributes = _typer_type(field)
-        yield declare(name, kind, Option(_option(field), **attributes))
+        description, attributes = _describe(field)
+        option, _, opposite = _option(field).partition("/")
+        yield Parameter(option, description, dest=name, required=name in required, **attributes)
+        if opposite:
+            yield Parameter(opposite, f"The opposite of {option}.", dest=name, action="store_false", default=None)
     for name, description in {name: each for usage in usages for name, each in usage.flags.items()}.items():
-        yield declare(name, bool, Option(f"--{name.replace('_', '-')}", description=description))
+        yield flag(f"--{name.replace('_', '-')}", description, default=None, required=name in required)
     if any(usage.operation.confirm for usage in usages):
-        yield declare("yes", bool, Option("--yes", description="Do not ask for confirmation."))
+        yield flag("--yes", "Do not ask for confirmation.")
     if any(usage.operation.progress for usage in usages):
-        yield declare("wait_s", int, Option("--wait", metavar="SECONDS", ge=1, description="Wait for the result."))
+        yield Parameter(
+            "--wait", "Wait for the result.", dest="wait_s", metavar="SECONDS", type=between(1, MAX_INTEGER)
+        )
     if any(usage.operation.paths for usage in usages):
-        names = ["--service-url"] if "url" in options else ["--url", "--service-url"]
         if "url" in options:
             description = "Short for --webhook-url. Together with --webhook-url, short for --service-url."
-            yield declare("either_url", str, Option("--url", metavar="URL", description=description))
-        description = "Use this service, not the database."
-        yield declare("service_url", str, Option(*names, metavar="URL", description=description))
+            yield Parameter("--url", description, dest="either_url", metavar="URL")
+        names = "--service-url" if "url" in options else "--url --service-url"
+        yield Parameter(names, "Use this service, not the database.", dest="service_url", metavar="URL")
         description = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
-        yield declare("credential_file", Path, Option("--credential-file", metavar="FILE", description=description))
+        yield Parameter("--credential-file", description, metavar="FILE", type=Path)
 
 
-def _typer_type(field: Field) -> tuple[Any, dict[str, Any]]:
-    """Return a field's type and the attributes of its Argument or Option."""
+def _describe(field: Field) -> tuple[str, dict[str, Any]]:
+    """Return the description and the attributes of a field's parameter."""
     has_default = not field.is_required and field.default and not field.parse
-    plain = {
-        "description": field.description + (f" Default: {field.default}." if has_default else ""),
-        "show_default": False,
-    }
-    named = plain | {"metavar": _metavar(field)}
-    literal: Any = Literal
+    description = field.description + (f" Default: {field.default}." if has_default else "")
+    named = {"metavar": _metavar(field)}
     match None if field.parse else field.type:
         case inspect.BoolType():
-            return bool, plain
+            return description, {"action": "store_true", "default": None}
         case inspect.IntType(ge=lowest, le=highest):
-            return int, named | {"ge": lowest, "le": highest}
+            return description, named | {"type": between(lowest or 0, MAX_INTEGER if highest is None else highest)}
         case inspect.LiteralType(values=values):
-            return literal[values], plain
+            return description, {"choices": values}
         case inspect.EnumType(cls=enum):
-            return enum, plain
+            return description, {"choices": [each.value for each in enum]}
         case inspect.ListType():
-            return list[str], named | {"description": f"{field.description} Repeat the option for each."}
+            return f"{field.description} Repeat the option for each.", named | {"action": "append"}
         case _:
-            return str, named
+            return description, named
 
 
 def _metavar(field: Field) -> str:
@@ -336,18 +337,19 @@ def _request(usage: Usage, given: dict[str, Any]) -> Request:
     for name, field in operation.fields.items():
         if field.null_option:
             if (name in given) == (_flag_name(field.null_option) in given):
-                raise BadParameter(f"use either {_option(field)} or {field.null_option}")
+                raise UsageError(f"use either {_option(field)} or {field.null_option}")
             values[name] = None
         if name in given:
+            parse = field.parse or (field.type.cls if isinstance(field.type, inspect.EnumType) else None)
             try:
-                values[name] = field.parse(given[name]) if field.parse else given[name]
+                values[name] = parse(given[name]) if parse else given[name]
             except ValueError as error:
                 hint = _metavar(field) if name in usage.arguments else _option(field)
-                raise BadParameter(str(error), param_hint=hint) from None
+                raise UsageError(f"argument {hint}: {error}") from None
     try:
         return operation.validate(operation.request_type(**values))
     except ValueError as error:
-        raise BadParameter(str(error)) from None
+        raise UsageError(str(error)) from None
 
 
 def _assign_url(usage: Usage, given: dict[str, Any], service: str | None, url: str) -> tuple[str | None, str]:
@@ -357,11 +359,11 @@ def _assign_url(usage: Usage, given: dict[str, Any], service: str | None, url: s
             return service, url
         try:
             _request(usage, given)
-        except BadParameter:  # The command is incomplete without a webhook.
+        except UsageError:  # The command is incomplete without a webhook.
             return None, url
     elif service is None:
         return url, given["url"]
-    raise BadParameter("--url is ambiguous here: use --webhook-url for the receiver, or --service-url for the service")
+    raise UsageError("--url is ambiguous here: use --webhook-url for the receiver, or --service-url for the service")
 
 
 @contextmanager
@@ -371,7 +373,7 @@ def _runner(
     """Choose between the database and a remote service."""
     if url is None:
         if credential_file is not None:
-            raise BadParameter("--credential-file requires --service-url")
+            raise UsageError("--credential-file requires --service-url")
         # With a credential set, the user probably meant a remote service. Run locally, the command could change all
         # tenants, or take the service's `--url` for a receiver's URL. POSTSEAL_URL does not select a service.
         is_risky = os.environ.get("POSTSEAL_URL") or (operation.paths and (tenant is None or "url" in operation.fields))

@@ -1,6 +1,6 @@
 """The `postseal device` commands that run on a device.
 
-Scripts start a process per event, so this module uses argparse and imports nothing from the server.
+Scripts start a process per event, so this module imports nothing from the server.
 """
 
 import errno
@@ -15,7 +15,7 @@ import signal
 import sys
 import threading
 import time
-from argparse import Action, ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
+from argparse import ArgumentParser, Namespace
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout, suppress
@@ -25,8 +25,9 @@ from importlib import import_module
 from typing import Any, NoReturn, TextIO, cast
 
 from postseal import tracing
-from postseal.cli import ON_DEVICE, REPEATED_OPTION, exec_handler
+from postseal.cli import ON_DEVICE, exec_handler
 from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
+from postseal.cli.parsing import Parser, between
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.client import load_lazy_modules
 from postseal.device.enrolment import CodeRefused, enrol
@@ -116,17 +117,13 @@ def run(words: Sequence[str]) -> None:
 
 
 def _parse_arguments(words: Sequence[str]) -> Namespace:
-    try:
-        args, extra = parser().parse_known_args(words)
-        if extra:
-            problem = f"unrecognized arguments: {' '.join(extra)}"
-            if (meant := FOR_OPERATORS.get(args.command)) and not extra[0].startswith("-"):
-                problem += f". This command acts on this machine's device. An operator uses `postseal {meant}`."
-            args.usage_error(problem)
-        return args
-    finally:
-        if sys.stdout:
-            sys.stdout.flush()  # argparse does not flush its help, so a write error would appear only at exit.
+    args, extra = parser().parse_known_args(words)
+    if extra:
+        problem = f"unrecognized arguments: {' '.join(extra)}"
+        if meant := FOR_OPERATORS.get(args.command):
+            problem += f". This command acts on this machine's device. An operator uses `postseal {meant}`."
+        args.usage_error(problem)
+    return args
 
 
 class _AdviceFilter:
@@ -196,33 +193,19 @@ def _become_owner(args: Namespace) -> None:
     os.environ.update(variables if os.geteuid() else {})
 
 
-class _StoreOnce(Action):
-    """Stores a value, and refuses a repeated option. The default action would silently keep only the last value."""
-
-    def __call__(
-        self, parser: ArgumentParser, namespace: Namespace, values: object, option_string: str | None = None
-    ) -> None:
-        if self.dest in namespace.given:
-            parser.error(f"{option_string} {REPEATED_OPTION}")
-        namespace.given += (self.dest,)
-        setattr(namespace, self.dest, values)
-
-
 def parser() -> ArgumentParser:
     """Build the parser. Its result names the `command`, and has `usage_error` to report wrong usage."""
-    wide = partial(HelpFormatter, max_help_position=30)
-    root = ArgumentParser("postseal device", description="Use this machine as a device.", formatter_class=wide)
+    root = Parser("postseal device", description="Use this machine as a device.")
     groups = {"": root.add_subparsers(title="commands", metavar="COMMAND", required=True)}
 
     def add(command: str, handler: Callable[[Namespace], None] | None, text: str = "") -> Callable[..., object]:
         group, _, name = command.rpartition(" ")
         text = text or ON_DEVICE[command]
-        added = groups[group].add_parser(name, help=text, description=text, allow_abbrev=False, formatter_class=wide)
+        added = groups[group].add_parser(name, help=text, description=text)
         if handler:
-            added.register("action", None, _StoreOnce)
             added.add_argument("--home", metavar="FOLDER", help="The device's home. Default: POSTSEAL_DEVICE_HOME.")
             added.add_argument("--json", action="store_true", dest="as_json", help="Print JSON.")
-            added.set_defaults(command=command, handler=handler, usage_error=added.error, given=())
+            added.set_defaults(command=command, handler=handler, usage_error=added.error)
         else:
             groups[command] = added.add_subparsers(title="commands", metavar="COMMAND", required=True)
         return added.add_argument
@@ -248,13 +231,13 @@ def parser() -> ArgumentParser:
 
     option = add("sync", _sync)
     option("--follow", action="store_true", help="Keep sending until interrupted.")
-    option("--retry-for", metavar="S", type=_between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
+    option("--retry-for", metavar="S", type=between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
 
     option = add("receive", _receive)
     option("--exec", metavar="PROGRAM", help="Pass each command as JSON to a program's stdin. Exit code 65 rejects it.")
-    option("--timeout", metavar="S", type=_between(1, 86_400), help="Kill the program after S seconds and retry.")
+    option("--timeout", metavar="S", type=between(1, 86_400), help="Kill the program after S seconds and retry.")
     option("--follow", action="store_true", help="Keep receiving and sending until interrupted.")
-    option("--wait", metavar="S", type=_between(0, MAX_WAIT_S), default=0, help="Seconds to wait for a command.")
+    option("--wait", metavar="S", type=between(0, MAX_WAIT_S), default=0, help="Seconds to wait for a command.")
 
     add("status", _status)
     add("rotate-key", _rotate_key)
@@ -264,11 +247,11 @@ def parser() -> ArgumentParser:
 
 def _add_outbox_commands(add: Callable[..., Callable[..., object]]) -> None:
     add("outbox", None)
-    event_number = _between(0, 2**63 - 1)
+    event_number = between(0, 2**63 - 1)
     option = add("outbox list", _list, "List rejected events, or the events in another state.")
     option("--state", choices=["rejected", "pending", "acknowledged"], default="rejected", help="Default: rejected.")
     option("--after", metavar="NUMBER", type=event_number, default=0, help="Start after this event.")
-    option("--limit", metavar="N", type=_between(1, 1_000), default=100, help="Page size. Default: 100.")
+    option("--limit", metavar="N", type=between(1, 1_000), default=100, help="Page size. Default: 100.")
     option = add("outbox retry", _retry, "Queue rejected events again.")
     option(
         "numbers", metavar="NUMBER", type=event_number, nargs="+", help="From `outbox list`. It is not the sequence."
@@ -279,15 +262,6 @@ def _add_outbox_commands(add: Callable[..., Callable[..., object]]) -> None:
     )
     option("--project", help="Delete this project's unsent and possibly lost events. The device must have left it.")
     option("--rejected", action="store_true", help="Delete only the rejected events. Works with any --project.")
-
-
-def _between(low: int, high: int) -> Callable[[str], int]:
-    def parse(text: str) -> int:
-        if not (text.isascii() and text.isdigit() and low <= int(text) <= high):
-            raise ArgumentTypeError(f"must be a number from {low} to {high}")
-        return int(text)
-
-    return parse
 
 
 def _init(args: Namespace) -> None:

@@ -1,19 +1,17 @@
 """The tree of server commands."""
 
-from collections import Counter
-from collections.abc import Sequence
+import signal
+import sys
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from importlib.util import find_spec
-from itertools import pairwise
-from pathlib import Path
-from typing import Annotated, Any
+from typing import NoReturn
 
-from typer import BadParameter, Option, Typer
-from typer.core import TyperCommand, TyperGroup, TyperOption
-
-from postseal.cli import ON_DEVICE, REPEATED_OPTION
+from postseal.cli import ON_DEVICE
+from postseal.cli.parsing import Command, Parser, UsageError
 from postseal.registry import OPERATION_MODULES
 
+DESCRIPTION = "Durable signed messaging between devices and a hosted control plane, on PostgreSQL."
 VERBS = {
     "serve": "Run the service.",
     "worker": "Sign intents and send deliveries.",
@@ -63,112 +61,71 @@ REMOTE_OPTIONS = {"--url", "--service-url"}
 SYNONYMS = {"enrol": "enroll", "delete": "remove", "remove": "delete"}
 
 
-class _Group(TyperGroup):
-    """Accepts the synonyms of its commands, and lists the commands that run on a device separately."""
-
-    def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        return super().get_command(ctx, cmd_name) or self.commands.get(SYNONYMS.get(cmd_name, ""))
-
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
-        if self.name != "device":
-            super().format_commands(ctx, formatter)
-            return
-        with formatter.section("Commands for operators"):
-            formatter.write_dl(
-                [(name, each.get_short_help_str(formatter.width)) for name, each in self.commands.items()]
-            )
-        with formatter.section("Commands on the device"):
-            formatter.write_dl(list(ON_DEVICE.items()))
-
-
-class _Command(TyperCommand):
-    """Refuses an option with two values or none. The parser would keep the last value, or take the next option."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        options = {name: each for each in self.get_params(ctx) if isinstance(each, TyperOption) for name in each.opts}
-        if REMOTE_OPTIONS.isdisjoint(options) and not REMOTE_OPTIONS.isdisjoint(each.split("=")[0] for each in args):
-            ctx.fail(
-                "This command has no --url, because it does not call the service. Run it without that option. "
-                "If it reads or changes stored data, it needs direct access to the database."
-            )
-        for word, following in pairwise(args):
-            if word in options and not options[word].is_flag and following.partition("=")[0] in options:
-                ctx.fail(f"{word} needs a value, but another option follows it. Check for an unset shell variable.")
-        *_, given = self.make_parser(ctx).parse_args(list(args))
-        for each, count in Counter(given).items():
-            if count > 1 and isinstance(each, TyperOption) and not (each.multiple or each.is_flag):
-                ctx.fail(f"{each.opts[0]} {REPEATED_OPTION}")
-        try:
-            return super().parse_args(ctx, args)
-        except BadParameter as error:
-            error.message = error.message.removeprefix("Value error, ")  # Typer's validator, pydantic, adds this.
-            raise
+def find_command(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
+    """Import the command that `words` name, and return it with the remaining words. Without one, list the commands."""
+    first, second, *_ = *words, "", ""
+    if first in VERBS:
+        return load_commands(first)[first], words[1:]
+    if first not in NOUNS:
+        parser = Parser("postseal", description=DESCRIPTION)
+        parser.add_argument("--version", action="store_true", help="Print the version.")
+        _list_commands(parser, {"commands": VERBS | NOUNS}, first)
+    commands = load_commands(first)
+    if not (found := commands.get(second) or commands.get(SYNONYMS.get(second, ""))):
+        summaries = {name: each.summary for name, each in commands.items()}
+        sections = {"commands": summaries}
+        if first == "device":
+            sections = {"commands for operators": summaries, "commands on the device": ON_DEVICE}
+        _list_commands(Parser(f"postseal {first}", description=NOUNS[first]), sections, second)
+    return found, words[2:]
 
 
-def parse_text(text: str) -> str:
-    """Refuse the empty value of an unset shell variable. As a host, it would mean every address."""
-    if not text:
-        raise BadParameter("The value is empty. Check the shell variable that supplies it.")
-    return text
+def load_commands(first: str) -> dict[str, Command]:
+    """Return the commands that begin with the word `first`, by their last word.
+
+    A hand-written command takes precedence over an operation of the same name.
+    """
+    commands: list[Command] = []
+    if any(first in groups for groups in OPERATION_MODULES.values()):
+        commands += import_module("postseal.cli.operations").build_commands(first)
+    if find_spec(module := f"postseal.cli.{MODULES.get(first, first).replace('-', '_')}"):
+        commands += (each for each in vars(import_module(module)).values() if isinstance(each, Command))
+    return {each.name.split()[-1]: each for each in commands if each.name.split()[0] == first}
 
 
-def parse_location(text: str) -> str:
-    """Like `parse_text`, but also refuse `-`. A pipeline would store the command's report in place of its files."""
-    if text == "-":
-        raise BadParameter("Name a folder, not a stream.")
-    return parse_text(text)
+def _list_commands(parser: Parser, sections: Mapping[str, Mapping[str, str]], word: str) -> NoReturn:
+    """Print the help of a group of commands, or refuse the unknown command `word`."""
+    parser.usage = "%(prog)s COMMAND ..."
+    for title, commands in sections.items():
+        section = parser.add_argument_group(title)
+        for name, summary in commands.items():
+            section.add_argument(name, help=summary.replace("%", "%%"))
+    if word not in ("", "-h", "--help"):
+        parser.refuse_unknown("command", word, [name for commands in sections.values() for name in commands])
+    parser.print_help(sys.stdout if word else sys.stderr)
+    sys.exit(0 if word else 2)
 
 
-def parse_folder(text: str) -> Path:
-    """Like `parse_location`. An empty path would mean the working directory."""
-    if "://" in text:
-        raise BadParameter("Name a local folder, not a URL.")
-    return Path(parse_location(text))
+def run(command: Command, words: Sequence[str]) -> None:
+    """Run `command` with the words that follow its name."""
+    from postseal.cli.output import one_line_errors  # noqa: PLC0415 - the list of commands starts faster without it
 
-
-def program(arguments: Sequence[str]) -> Typer:
-    """Build the application. Only the command named in `arguments` is imported, to start quickly."""
-    named = next((word for word in arguments if not word.startswith("-")), None)
-    app = Typer(
-        name="postseal",
-        description="Durable signed messaging between devices and a hosted control plane, on PostgreSQL.",
-        no_args_is_help=True,
-        add_completion=False,
-        rich_markup_mode=None,
-        # Typer's tracebacks show local variables, which may be secrets.
-        pretty_exceptions_enable=False,
-    )
-    app.callback()(_program_options)
-    for name, text in VERBS.items():
-        if name == named:
-            commands = _commands(MODULES.get(name, name))
-            app.registered_commands += [command for command in commands.registered_commands if command.name == name]
-        else:
-            app.command(name, description=text)(_only_listed)
-    for name, text in NOUNS.items():
-        commands = _commands(name) if name == named else Typer()
-        app.add_typer(commands, name=name, cls=_Group, description=text, no_args_is_help=True)
-    return app
-
-
-def _commands(name: str) -> Typer:
-    """Load the commands of a group's operations, then its hand-written commands, which take precedence."""
-    module = f"postseal.cli.{name.replace('-', '_')}"
-    app: Typer = getattr(import_module(module), "app", Typer()) if find_spec(module) else Typer()
-    group = Typer()
-    if any(name in groups for groups in OPERATION_MODULES.values()):
-        import_module("postseal.cli.operations").add_operations(group, name)
-    group.registered_commands += app.registered_commands
-    for command in group.registered_commands:
-        command.cls = _Command
-    return group
-
-
-def _only_listed() -> None:
-    """Stand in for a command that appears only in the help."""
-
-
-def _program_options(
-    *, _version: Annotated[bool, Option("--version", description="Print the version.")] = False
-) -> None:
-    """Declare the top-level options."""
+    parser = command.build_parser()
+    is_remote = not REMOTE_OPTIONS.isdisjoint(name for parameter in command.parameters for name in parameter.names)
+    if not is_remote and not REMOTE_OPTIONS.isdisjoint(word.partition("=")[0] for word in words):
+        parser.error(
+            "This command has no --url, because it does not call the service. Run it without that option. "
+            "If it reads or changes stored data, it needs direct access to the database."
+        )
+    try:
+        "".join(words).encode()
+    except UnicodeEncodeError:
+        parser.error("Arguments must be valid UTF-8.")
+    arguments = vars(parser.parse_args(words))
+    try:
+        with one_line_errors():
+            command.function(**arguments)
+    except UsageError as error:
+        parser.error(str(error))
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)

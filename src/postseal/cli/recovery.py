@@ -2,19 +2,17 @@
 
 # ruff: noqa: PLC0415 - each command imports its own dependencies, so that the others start quickly
 
+from argparse import ArgumentTypeError
 from collections import Counter
-from collections.abc import Generator
-from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 import psycopg
-from typer import BadParameter, Exit, Option, Typer
 
-from postseal.cli.command import Session, command, describe_database
+from postseal.cli.command import Session, describe_database, progress_bar, session_command
 from postseal.cli.output import (
     OUTCOME_UNKNOWN,
     TRY_AGAIN,
@@ -29,7 +27,14 @@ from postseal.cli.output import (
     say,
     text,
 )
-from postseal.cli.program import parse_folder, parse_location
+from postseal.cli.parsing import (
+    Parameter,
+    UsageError,
+    between,
+    flag,
+    parse_folder,
+    parse_location,
+)
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, limiting_wait
 from postseal.database.data_dir import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, reset_role_settings, restore_grants
@@ -39,7 +44,7 @@ from postseal.private_files import exists
 from postseal.process import explaining_interruption, run_until_signal
 
 if TYPE_CHECKING:
-    from postseal.recovery.verify import Progress, Report
+    from postseal.recovery.verify import Report
 
 DONE_BUT_INCOMPLETE = 3  # An exit code: the command has done its work, but the data needs a check.
 STREAM_COLUMNS = ("tenant", "project", "producer", "contiguousThrough", "highest", "replayFloor", "missing")
@@ -59,16 +64,12 @@ RESTORE_INTERRUPTED = (
     "If the database was unused before and is now not empty, this restore has committed."
 )
 
-app = Typer()
 
-
-@command(app, "backup")
+@session_command(
+    "backup", Parameter("--to", "New folder for the archive.", metavar="FOLDER", type=parse_folder, required=True)
+)
 @database_errors(TRY_AGAIN)
-def backup_database(
-    session: Session,
-    *,
-    to: Annotated[Path, Option(metavar="FOLDER", parser=parse_folder, description="New folder for the archive.")],
-) -> None:
+def backup_database(session: Session, *, to: Path) -> None:
     """Write an archive of the database while the service runs. Key and password files are not included.
 
     The exit code is 3 if the database may lack recent changes: it is an old primary or a standby that lags, or it was
@@ -108,24 +109,18 @@ def backup_database(
             echo("These files are not in the archive. Keep copies of them, and the SHA-256, in another place:")
             print_record(excluded)
     if {MAY_LACK_CHANGES, STANDBY_BEHIND} & {*warnings}:  # After a success, the daily timer deletes earlier backups.
-        raise Exit(DONE_BUT_INCOMPLETE)
+        raise SystemExit(DONE_BUT_INCOMPLETE)
 
 
-@command(app, "restore")
-def restore_database(
-    session: Session,
-    *,
-    archive: Annotated[
-        Path, Option("--from", metavar="FOLDER", parser=parse_folder, description="The archive that `backup` wrote.")
-    ],
-    sha256: Annotated[
-        str | None, Option(description="The SHA-256 that `backup` printed. Refuse any other archive.")
-    ] = None,
-    allow_violations: Annotated[
-        bool,
-        Option("--allow-violations", description="Restore even if `verify` finds violations. The exit code is then 3."),
-    ] = False,
-) -> None:
+@session_command(
+    "restore",
+    Parameter(
+        "--from", "The archive that `backup` wrote.", dest="archive", metavar="FOLDER", type=parse_folder, required=True
+    ),
+    Parameter("--sha256", "The SHA-256 that `backup` printed. Refuse any other archive."),
+    flag("--allow-violations", "Restore even if `verify` finds violations. The exit code is then 3."),
+)
+def restore_database(session: Session, *, archive: Path, sha256: str | None, allow_violations: bool) -> None:
     """Restore an archive into an unused database and verify it. All rows are restored or none."""
     from postseal.recovery.backup import check_archive, restore
 
@@ -165,24 +160,22 @@ def restore_database(
                 echo("The archive has these violations:")
                 _print_report(report)
     if not report.holds:
-        raise Exit(DONE_BUT_INCOMPLETE)
+        raise SystemExit(DONE_BUT_INCOMPLETE)
 
 
-@command(app, "archive")
-def archive_events(
-    session: Session,
-    *,
-    to: Annotated[
-        str,
-        Option(
-            metavar="LOCATION",
-            parser=parse_location,
-            description="A folder or s3://BUCKET/PREFIX. Use the same one each time.",
-        ),
-    ],
-    older_than_days: Annotated[int, Option(ge=1, le=36_500, metavar="DAYS", description="The minimum age.")],
-    tenant: Annotated[str | None, Option(metavar="NAME", description="Only this tenant.")] = None,
-) -> None:
+@session_command(
+    "archive",
+    Parameter(
+        "--to",
+        "A folder or s3://BUCKET/PREFIX. Use the same one each time.",
+        metavar="LOCATION",
+        type=parse_location,
+        required=True,
+    ),
+    Parameter("--older-than-days", "The minimum age.", metavar="DAYS", type=between(1, 36_500), required=True),
+    Parameter("--tenant", "Only this tenant.", metavar="NAME"),
+)
+def archive_events(session: Session, *, to: str, older_than_days: int, tenant: str | None) -> None:
     """Move the identities and audit events of old envelopes to files while the service runs."""
     from postseal.recovery.archive import archive, open_storage
 
@@ -199,28 +192,28 @@ def archive_events(
     if archived.failed:
         say(f"Cannot archive these tenants: {', '.join(archived.failed)}. Fix the cause, and repeat the command.")
     if archived.locked or archived.failed:
-        raise Exit(1)
+        raise SystemExit(1)
 
 
-@command(app, "verify")
+@session_command(
+    "verify",
+    Parameter(
+        "--signatures",
+        "Signatures to check. A sample is 1%. Default: all.",
+        choices=["all", "sample", "none"],
+        default="all",
+    ),
+    Parameter("--archive", "Also check the folder or S3 URL that `archive` wrote to.", metavar="LOCATION"),
+)
 @database_errors(TRY_AGAIN)
-def verify_database(
-    session: Session,
-    *,
-    signatures: Annotated[
-        Literal["all", "sample", "none"], Option(description="Signatures to check; a sample is 1%.")
-    ] = "all",
-    archive: Annotated[
-        str | None, Option(metavar="LOCATION", description="Also check the folder or S3 URL that `archive` wrote to.")
-    ] = None,
-) -> None:
+def verify_database(session: Session, *, signatures: Literal["all", "sample", "none"], archive: str | None) -> None:
     """Check the database's invariants without changing anything. Exits with 1 if there are violations."""
     from postseal.recovery.archive import open_storage, verify_parts
     from postseal.recovery.invariants import Invariant
     from postseal.recovery.verify import verify
 
     storage = None if archive is None else run_until_signal(open_storage(archive))
-    with session.access(as_owner=True) as access, _progress_bar() as progress:
+    with session.access(as_owner=True) as access, progress_bar() as progress:
         report = run_until_signal(verify(access, signatures=signatures, progress=progress))
         if storage and report.rows:  # `verify` counts no rows if it cannot use the schema.
             try:
@@ -246,19 +239,7 @@ def verify_database(
     if Invariant.NUMBERS_BEHIND in report.counts:
         say("Writes fail while an id sequence is behind. Run `postseal migrate --advance-ids`.")
     if not report.holds:
-        raise Exit(1)
-
-
-@contextmanager
-def _progress_bar() -> Generator[Progress]:
-    from rich import progress
-    from rich.console import Console
-
-    console = Console(stderr=True)
-    columns = ("{task.description}", progress.BarColumn(), progress.MofNCompleteColumn(), progress.TimeElapsedColumn())
-    with progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
-        task = bar.add_task("", total=None)
-        yield lambda check, done, total: bar.update(task, description=check, completed=done, total=total)
+        raise SystemExit(1)
 
 
 def _findings(report: Report) -> dict[str, Any]:
@@ -288,24 +269,16 @@ def _parse_time(text: str) -> datetime:
         time = datetime.fromisoformat(text)
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
     except ValueError, OverflowError:
-        raise BadParameter("write a time like 2026-12-31T23:59:59Z") from None
+        raise ArgumentTypeError("write a time like 2026-12-31T23:59:59Z") from None
 
 
-@command(app, "recover")
-def recover_database(
-    session: Session,
-    *,
-    since: Annotated[
-        datetime | None,
-        Option(
-            metavar="TIME", parser=_parse_time, description="List streams quiet since TIME. Default: the last restore."
-        ),
-    ] = None,
-    skip: Annotated[
-        bool, Option("--skip", description="Record a restore of files, so that sequences skip ahead.")
-    ] = False,
-    dry_run: Annotated[bool, Option("--dry-run", description="Change nothing.")] = False,
-) -> None:
+@session_command(
+    "recover",
+    Parameter("--since", "List streams quiet since TIME. Default: the last restore.", metavar="TIME", type=_parse_time),
+    flag("--skip", "Record a restore of files, so that sequences skip ahead."),
+    flag("--dry-run", "Change nothing."),
+)
+def recover_database(session: Session, *, since: datetime | None, skip: bool, dry_run: bool) -> None:
     """Report leases, dead letters and gaps, and release expired leases."""
     from postseal.recovery.recover import Listed, Recovery, recover
     from postseal.registry.streams import MAX_RANGES_IN_LISTS, Stream, format_ranges
@@ -326,7 +299,7 @@ def recover_database(
         return listed and {"total": listed.total, "rows": list(map(describe, listed.rows))}
 
     if skip and dry_run:
-        raise BadParameter("Use --skip or --dry-run, not both.")
+        raise UsageError("Use --skip or --dry-run, not both.")
     advice = database_errors(TRY_AGAIN) if dry_run else explaining_interruption(partial(say, OUTCOME_UNKNOWN))
     with advice, session.access() as access:
         access.check()
@@ -361,31 +334,16 @@ def _print_section(title: str, section: Record, columns: tuple[str, ...] = ()) -
         echo(f"and {total - len(rows)} more")
 
 
-@command(app, "migrate")
+@session_command(
+    "migrate",
+    flag("--plan", "Only show what would be applied."),
+    flag("--new-passwords", "Replace the passwords of the service's roles, and reset their settings."),
+    flag("--new-deployment-key", "Replace a lost deployment key. Push destinations then need new secrets."),
+    flag("--advance-ids", "Advance the id sequences that `verify` reports as numbers_behind."),
+    Parameter("--cell", "Number a new cell, so that tenants can move to it.", metavar="NUMBER", type=between(0, 4095)),
+)
 def migrate(
-    session: Session,
-    *,
-    plan: Annotated[bool, Option("--plan", description="Only show what would be applied.")] = False,
-    new_passwords: Annotated[
-        bool,
-        Option(
-            "--new-passwords", description="Replace the passwords of the service's roles, and reset their settings."
-        ),
-    ] = False,
-    new_deployment_key: Annotated[
-        bool,
-        Option(
-            "--new-deployment-key",
-            description="Replace a lost deployment key. Push destinations then need new secrets.",
-        ),
-    ] = False,
-    advance_ids: Annotated[
-        bool, Option("--advance-ids", description="Advance the id sequences that `verify` reports as numbers_behind.")
-    ] = False,
-    cell: Annotated[
-        int | None,
-        Option(ge=0, le=4095, metavar="NUMBER", description="Number a new cell, so that tenants can move to it."),
-    ] = None,
+    session: Session, *, plan: bool, new_passwords: bool, new_deployment_key: bool, advance_ids: bool, cell: int | None
 ) -> None:
     """Apply pending migrations and restore missing grants, as the database's owner.
 

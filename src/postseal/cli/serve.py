@@ -9,15 +9,14 @@ import sys
 from contextlib import ExitStack
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import structlog
 import uvloop
-from typer import BadParameter, Option, Typer, progressbar
 
 from postseal import logs, tracing
-from postseal.cli.command import Session, command
+from postseal.cli.command import Session, progress_bar, session_command
 from postseal.cli.output import (
     OUTCOME_UNKNOWN,
     TRY_AGAIN,
@@ -31,7 +30,13 @@ from postseal.cli.output import (
     record,
     say,
 )
-from postseal.cli.program import parse_text
+from postseal.cli.parsing import (
+    Parameter,
+    UsageError,
+    between,
+    flag,
+    parse_text,
+)
 from postseal.database.access import Access
 from postseal.database.data_dir import home_of
 from postseal.database.pool import Database, Part
@@ -56,24 +61,29 @@ MAX_PROCESSES = 64
 SPARE_CONNECTIONS = 20
 """Database connections reserved for other commands and the superuser."""
 
-app = Typer()
 _log = structlog.get_logger()
 
 
-@command(app, "serve")
+@session_command(
+    "serve",
+    Parameter("--host", "Address to listen on.", metavar="ADDRESS", type=parse_text),
+    Parameter("--port", "Port to listen on; 0 takes a free one.", type=between(0, MAX_PORT)),
+    Parameter(
+        "--processes", "Number of server processes. Default: 1.", metavar="N", type=between(1, MAX_PROCESSES), default=1
+    ),
+    Parameter("--nats", "Also receive and deliver through NATS.", metavar="URL"),
+    flag("--no-worker", "Do not deliver; run `postseal worker`."),
+    flag("--no-sweep", "Do not delete expired data; run `postseal sweep`."),
+)
 def serve(
     session: Session,
     *,
-    host: Annotated[
-        str | None, Option(metavar="ADDRESS", parser=parse_text, description="Address to listen on.")
-    ] = None,
-    port: Annotated[int | None, Option(ge=0, le=MAX_PORT, description="Port to listen on; 0 takes a free one.")] = None,
-    processes: Annotated[int, Option(ge=1, le=MAX_PROCESSES, description="Number of server processes.")] = 1,
-    nats: Annotated[str | None, Option(metavar="URL", description="Also receive and deliver through NATS.")] = None,
-    no_worker: Annotated[bool, Option("--no-worker", description="Do not deliver; run `postseal worker`.")] = False,
-    no_sweep: Annotated[
-        bool, Option("--no-sweep", description="Do not delete expired data; run `postseal sweep`.")
-    ] = False,
+    host: str | None,
+    port: int | None,
+    processes: int,
+    nats: str | None,
+    no_worker: bool,
+    no_sweep: bool,
 ) -> None:
     """Run the service until it is stopped."""
     from postseal.cli.supervisor import Supervisor, run
@@ -126,12 +136,8 @@ def serve(
     _log.info("stopped")
 
 
-@command(app, "worker")
-def worker(
-    session: Session,
-    *,
-    once: Annotated[bool, Option("--once", description="Process one batch of one tenant and exit.")] = False,
-) -> None:
+@session_command("worker", flag("--once", "Process one batch of one tenant and exit."))
+def worker(session: Session, *, once: bool) -> None:
     """Sign intents and send deliveries until stopped."""
     from postseal.delivery.failover import watched_database
     from postseal.delivery.worker import Counts
@@ -177,19 +183,18 @@ def worker(
     _log.info("stopped")
 
 
-@command(app, "sweep")
-def sweep(
-    session: Session,
-    *,
-    once: Annotated[bool, Option("--once", description="Exit when nothing is left to delete.")] = False,
-    dry_run: Annotated[bool, Option("--dry-run", description="Count expired payloads without deleting them.")] = False,
-) -> None:
+@session_command(
+    "sweep",
+    flag("--once", "Exit when nothing is left to delete."),
+    flag("--dry-run", "Count expired payloads without deleting them."),
+)
+def sweep(session: Session, *, once: bool, dry_run: bool) -> None:
     """Delete expired payloads until stopped."""
     from postseal.delivery.sweep import Counts, composed_sweep, explain_suspension, running_sweep, survey
     from postseal.registry.operation import Operator
 
     if once and dry_run:
-        raise BadParameter("Use --once or --dry-run, not both.")
+        raise UsageError("Use --once or --dry-run, not both.")
     settings = session.settings
 
     async def preview(database: Database) -> list[Expired]:
@@ -212,8 +217,8 @@ def sweep(
                 return await sweeper.once()
             async with session.pool(access, Part.SWEEP) as database:
                 expired = sum(row.deletable for row in await survey(database))
-            with progressbar(length=expired, label="sweeping", file=sys.stderr) as bar:
-                return await sweeper.once(bar.update)
+            with progress_bar() as progress:
+                return await sweeper.once(lambda swept: progress("sweeping", swept, expired))
 
     async def run(access: Access) -> None:
         with shutdown_on_signal(SWEEP_STOP_TIMEOUT_S) as shutdown:

@@ -6,13 +6,16 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Annotated
 
 import psycopg
-from typer import BadParameter, Option, Typer
 
-from postseal.cli.command import Session, TenantName, command, describe_database
+from postseal.cli.command import TENANT, Session, describe_database, session_command
 from postseal.cli.output import TRY_AGAIN, confirm, database_errors, output_errors, say
+from postseal.cli.parsing import (
+    Parameter,
+    UsageError,
+    flag,
+)
 from postseal.database.access import Access
 from postseal.database.data_dir import Home, home_of
 from postseal.database.embedded import find_libpq_variables
@@ -29,28 +32,20 @@ DELETION_INTERRUPTED = (
     "The deletion was interrupted, and its outcome is unknown. The tenant may be paused. Repeat the command."
 )
 PERMANENT = "This cannot be undone, and the tenant can never return to this cell."
-FORCE_HELP = "Treat this cell's rows as current, although another cell may have the tenant."
-DISCARD_HELP = "Treat this cell's rows as outdated, and delete them without copying them."
-HELD_HELP = "With --force, delete a paused copy in spite of its legal holds. Another cell must have the held data."
 STEPS = {"deleted": "deleted the source's copy", "discarded": "deleted the target's copy"}
 
-app = Typer()
 
-
-@command(app, "move")
+@session_command(
+    "tenant move",
+    TENANT,
+    Parameter("--to", "The settings of the target cell, in TOML.", metavar="FILE", type=Path),
+    flag("--abort", "Resume the tenant here, unless it has already switched."),
+    flag("--force", "Treat this cell's rows as current, although another cell may have the tenant."),
+    flag("--discard-source", "Treat this cell's rows as outdated, and delete them without copying them."),
+    flag("--key-store", "Signing keys are not in files. Skip their check."),
+)
 def move_tenant(
-    session: Session,
-    tenant: TenantName,
-    *,
-    to: Annotated[Path | None, Option(metavar="FILE", description="The settings of the target cell, in TOML.")] = None,
-    abort: Annotated[
-        bool, Option("--abort", description="Resume the tenant here, unless it has already switched.")
-    ] = False,
-    force: Annotated[bool, Option("--force", description=FORCE_HELP)] = False,
-    discard_source: Annotated[bool, Option("--discard-source", description=DISCARD_HELP)] = False,
-    key_store: Annotated[
-        bool, Option("--key-store", description="Signing keys are not in files. Skip their check.")
-    ] = False,
+    session: Session, *, tenant: str, to: Path | None, abort: bool, force: bool, discard_source: bool, key_store: bool
 ) -> None:
     """Pause a tenant and move it to another cell. Repeat the command if it is interrupted."""
     from postseal.recovery.cells import conflict, open_cell
@@ -96,11 +91,11 @@ def move_tenant(
             return target.number
 
     if discard_source and (abort or force):
-        raise BadParameter("--discard-source deletes this cell's rows. Use it without --abort and --force.")
+        raise UsageError("--discard-source deletes this cell's rows. Use it without --abort and --force.")
     if to is None and not abort:
-        raise BadParameter("Name the target cell with --to.")
+        raise UsageError("Name the target cell with --to.")
     if to is None and not force:
-        raise BadParameter(
+        raise UsageError(
             "Only the target can confirm that it does not serve the tenant. Name it with --to. If it is down, and this "
             "cell has had no failover or restore since the move began, use --force."
         )
@@ -158,16 +153,20 @@ def _reporting_pause(message: str) -> Generator[None]:
         raise
 
 
-@command(app, "delete")
+@session_command(
+    "tenant delete",
+    TENANT,
+    Parameter("--reason", "The reason, for the platform's audit log.", metavar="TEXT", required=True),
+    flag("--yes", "Do not ask for confirmation."),
+    flag("--force", "Delete the rows here even in an unfinished move."),
+    flag("--if-moved", "Refuse unless the tenant has moved away."),
+    flag(
+        "--held-elsewhere",
+        "With --force, delete a paused copy in spite of its legal holds. Another cell must have the held data.",
+    ),
+)
 def delete_tenant(
-    session: Session,
-    tenant: TenantName,
-    *,
-    reason: Annotated[str, Option(metavar="TEXT", description="The reason, for the platform's audit log.")],
-    yes: Annotated[bool, Option("--yes", description="Do not ask for confirmation.")] = False,
-    force: Annotated[bool, Option("--force", description="Delete the rows here even in an unfinished move.")] = False,
-    if_moved: Annotated[bool, Option("--if-moved", description="Refuse unless the tenant has moved away.")] = False,
-    held_elsewhere: Annotated[bool, Option("--held-elsewhere", description=HELD_HELP)] = False,
+    session: Session, *, tenant: str, reason: str, yes: bool, force: bool, if_moved: bool, held_elsewhere: bool
 ) -> None:
     """Delete a tenant and all its data. This includes its audit events, and cannot be undone."""
     from postseal.recovery import fences
@@ -193,7 +192,7 @@ def delete_tenant(
     try:
         check_reason(reason)
     except ValueError as error:
-        raise BadParameter(f"--reason: {error}") from None
+        raise UsageError(f"--reason: {error}") from None
     with database_errors(TRY_AGAIN), session.access(as_owner=True) as access:
         fence = run_until_signal(fences.peek_fence(access, tenant))
     state = fence.state if fence else "active"

@@ -265,15 +265,14 @@ class Sweeper:
                 _log.warning("sweep_suspended", advice=self._suspension)
             await wait_until_set(stop, self._pause_s if has_more else IDLE_S)
 
-    async def once(self, on_step: Callable[[int], None] = lambda _deleted: None) -> Counts:
-        """Sweep until nothing is left, passing each step's number of deletions to `on_step`.
+    async def once(self, on_step: Callable[[int], None] = lambda _swept: None) -> Counts:
+        """Sweep until nothing is left, passing the number of deletions so far to `on_step`.
 
         Raises Unavailable, and AdminError `conflict` during the grace period.
         """
         while True:
-            before = self.counts.swept
             has_more = await self._step()
-            on_step(self.counts.swept - before)
+            on_step(self.counts.swept)
             if not has_more and (self._failure or not self._has_skipped):
                 break
             await asyncio.sleep(self._pause_s)

@@ -53,7 +53,7 @@ class Field:
     default: Any
     description: str = ""
     option: str = ""
-    """The command-line option, if it is not named after the field."""
+    """The command-line option, if it is not named after the field. `--a/--b` sets a boolean to true or false."""
     null_option: str = ""
     """A command-line flag that sets the field to null."""
     null_help: str = ""

@@ -66,7 +66,7 @@ def row_of(one: Intent, login: str) -> tuple[Any, ...]:
     return (*astuple(one), login, 0, None)
 
 
-HIDDEN = ["psycopg", "psycopg_pool", "starlette", "structlog", "prometheus_client", "nacl", "msgspec", "typer"]
+HIDDEN = ["psycopg", "psycopg_pool", "starlette", "structlog", "prometheus_client", "nacl", "msgspec", "rich"]
 FULL = {"attempt_limit": 3, "expires_at": EXPIRES_AT, "data": decision() | {"text": 'ünïcode \\ " % $1 :name'}}
 
 

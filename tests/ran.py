@@ -1,9 +1,14 @@
-"""The exit code and output of a command."""
+"""Runs a command in this process, and checks its exit code and output."""
 
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
+from io import BytesIO, TextIOWrapper
 from typing import Any
+
+import pytest
+
+from postseal.cli import program
 
 
 @dataclass(frozen=True)
@@ -42,3 +47,18 @@ class Ran:
 
 
 Cli = Callable[..., Ran]
+
+
+def run_here(*arguments: object) -> Ran:
+    """Run a server command in this process, with an empty standard input."""
+    files = {name: BytesIO() for name in ("stdin", "stdout", "stderr")}
+    streams = {name: TextIOWrapper(file, "utf-8", write_through=True) for name, file in files.items()}
+    code = 0
+    with pytest.MonkeyPatch.context() as patched:
+        for name, stream in streams.items():
+            patched.setattr(f"sys.{name}", stream)
+        try:
+            program.run(*program.find_command(list(map(str, arguments))))
+        except SystemExit as error:
+            code = error.code
+    return Ran(code, files["stdout"].getvalue().decode(), files["stderr"].getvalue().decode())
