@@ -7,7 +7,7 @@ import pytest
 from running import on, started
 
 from fleet import as_owner, issue
-from orders import new_recipient
+from orders import new_recipient, run_operation
 from outgoing import decision, insert_intent, new_destination, require_whole, signing_key
 from postseal.database.access import Access
 from postseal.delivery import dead_letters
@@ -86,11 +86,13 @@ def test_a_confirmation_excludes_later_dead_letters(on_database: Cli, access: Ac
     assert on_database("dead-letter", "count").text == "3\n"
 
 
+@pytest.mark.parametrize("is_redriven", [False, True])
 def test_a_delivery_that_replaces_a_counted_one_needs_a_second_confirmation(
-    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, *, is_redriven: bool
 ):
     """Regression: the count was the same, so the command cancelled a delivery that the operator had not seen."""
     orders = new_recipient(access)
+    [dead] = orders.kill()
     orders.publish(1)
 
     def confirm(question: str) -> None:
@@ -98,7 +100,10 @@ def test_a_delivery_that_replaces_a_counted_one_needs_a_second_confirmation(
             raise SystemExit(1)
         with as_owner(access) as owner:
             owner.execute("DELETE FROM queue")
-        orders.publish(1)
+        if is_redriven:
+            run_operation(access, dead_letters.redrive, dead_letters.RedriveOne("apollo", str(dead)))
+        else:
+            orders.publish(1)
 
     monkeypatch.setattr("postseal.cli.operations.confirm", confirm)
     assert on_database("delivery", "cancel", "--all").code == 1

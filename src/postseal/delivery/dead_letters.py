@@ -324,9 +324,10 @@ WITH found AS MATERIALIZED (
     WHERE p.tenant = ANY (ARRAY[r.tenant]) AND p.stream = r.stream AND p.sequence = r.sequence
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, expires_at, code,
-                       schedule_attempt)
+                       schedule_attempt, redriven_at)
     SELECT v.tenant, v.stream, v.sequence, r.mode, 'retry', least(clock_timestamp(), v.expires_at),
-           r.attempt, r.attempt + %(budget)s, coalesce(n.expires_at, v.expires_at), r.code, r.attempt
+           r.attempt, r.attempt + %(budget)s, coalesce(n.expires_at, v.expires_at), r.code, r.attempt,
+           clock_timestamp()
     FROM removed r
     CROSS JOIN LATERAL (
         SELECT * FROM deliveries v

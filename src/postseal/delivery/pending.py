@@ -127,23 +127,25 @@ def format_count(result: Document) -> str:
 # Finding a broadcast by its number scans the tenant's broadcasts, so the query does that only once per tenant.
 COUNT: LiteralString = """
 WITH counted AS (
-    SELECT d.tenant, d.stream, q.sequence, q.number FROM destinations d
+    SELECT d.tenant, d.stream, q.sequence, q.redriven_at, q.number FROM destinations d
     CROSS JOIN LATERAL (
-        SELECT code, sequence, NULL::bigint AS number FROM queue WHERE tenant = d.tenant AND stream = d.stream
+        SELECT code, sequence, redriven_at, NULL::bigint AS number FROM queue
+        WHERE tenant = d.tenant AND stream = d.stream
         UNION ALL
-        SELECT NULL, NULL, number FROM broadcast_queue WHERE tenant = d.tenant AND stream = d.stream
+        SELECT NULL, NULL, NULL, number FROM broadcast_queue WHERE tenant = d.tenant AND stream = d.stream
     ) AS q
     WHERE {scope} AND d.tenant <> ALL (%(fenced)s::text[]) AND (%(code)s::text IS NULL OR q.code = %(code)s)
     LIMIT %(most)s
 ), by_destination AS (
-    SELECT tenant, stream, count(*), max(sequence) AS sequence, max(number) AS number FROM counted GROUP BY 1, 2
+    SELECT tenant, stream, count(*), max(sequence) AS sequence, max(redriven_at) AS redriven_at, max(number) AS number
+    FROM counted GROUP BY 1, 2
 ), by_tenant AS (
-    SELECT tenant, sum(count) AS count, max(number) AS number, max((
+    SELECT tenant, sum(count) AS count, max(number) AS number, max(greatest(redriven_at, (
         SELECT signed_at FROM deliveries v WHERE (v.tenant, v.stream, v.sequence) = (d.tenant, d.stream, d.sequence)
-    )) AS signed_at
+    ))) AS queued_at
     FROM by_destination d GROUP BY tenant
 )
-SELECT coalesce(sum(count), 0)::bigint AS count, max(greatest(signed_at, (
+SELECT coalesce(sum(count), 0)::bigint AS count, max(greatest(queued_at, (
     SELECT created_at FROM broadcasts b WHERE t.number IS NOT NULL AND (b.tenant, b.number) = (t.tenant, t.number)
 ))) AS newest_at
 FROM by_tenant t

@@ -930,6 +930,8 @@ CREATE TABLE queue (
     schedule_attempt integer NOT NULL DEFAULT 0,
     -- Whether a retry was brought forward because the destination recovered or was enabled.
     expedited        boolean NOT NULL DEFAULT false,
+    -- When a redrive queued the delivery again. An earlier confirmation of a bulk cancellation does not cover it.
+    redriven_at      timestamptz,
     CHECK (attempt >= 0 AND attempt_limit >= 1),
     CHECK ((stage = 'leased') = (token IS NOT NULL)),
     CHECK (schedule_attempt BETWEEN 0 AND attempt)
