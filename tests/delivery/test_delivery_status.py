@@ -403,38 +403,27 @@ def test_an_intent_with_the_id_of_a_delivery_does_not_hide_the_delivery(access: 
         transact(access, partial(show_in, tenant="acme", project="mercury", delivery=elsewhere))
 
     assert cancelled(orders, waiting) is Cancelled.CANCELLED
-    insert_intent(access, delivery=waiting)
-    assert cancelled(orders, waiting) is Cancelled.INTENT_CANCELLED
+    assert cancelled(orders, waiting) is Cancelled.NOT_QUEUED
     assert cancelled(orders, elsewhere, project="gemini") is Cancelled.INTENT_CANCELLED
     for delivery, problem in ((dead, "is dead"), (in_flight, "is being sent")):
         with pytest.raises(AdminError, match=problem):
             run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))
     assert orders.rows("sequence", "queue") == [(2,), (4,)]
-    assert len(run_operation(access, list_intents, IntentQuery()).items) == 2
+    assert len(run_operation(access, list_intents, IntentQuery()).items) == 3
 
 
-@pytest.mark.parametrize("code", ["idempotency_conflict", "destination_unknown", None])
-def test_an_id_that_names_a_delivery_and_an_unrelated_intent_cancels_neither(access: Access, code: str | None):
-    """Regression: an operator removed a refused intent, as its alert advised, and so cancelled a valid delivery."""
+@pytest.mark.parametrize(("code", "key"), [("idempotency_conflict", ""), (None, ""), ("destination_unknown", "other")])
+def test_a_delivery_and_an_intent_with_the_same_id_are_cancelled_separately(access: Access, code: str | None, key: str):
+    """Regression: the intent blocked the cancellation, or was removed before the relay had reported its conflict."""
     orders = new_recipient(access)
-    [delivery] = orders.publish()
-    key = shown(orders, delivery).idempotency_key if code == "idempotency_conflict" else "other"
-    insert_intent(access, delivery=delivery, code=code, idempotency_key=key)
-    alone = insert_intent(access, code=code)
-    with pytest.raises(AdminError, match=f"postseal intent cancel acme apollo --delivery {delivery}"):
-        run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))
-    assert run_operation(access, cancel_all_intents, IntentFilter("apollo", delivery=str(delivery))).cancelled == 1
-    assert orders.rows("sequence", "queue") == [(1,)]
-
-    insert_intent(access, delivery=delivery, project="gemini", code=code)
-    for each in (alone, delivery):
-        run_operation(access, cancel_delivery, OneDelivery("apollo", str(each)))
-    assert orders.rows("sequence", "queue") == []
-    assert [each.project for each in run_operation(access, list_intents, IntentQuery()).items] == ["gemini"]
-
-    orders.as_owner("UPDATE intents SET project = 'apollo'")
-    with pytest.raises(AdminError, match="nothing was cancelled"):  # A repeated call must not remove the intent.
-        run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))
+    first, second = orders.publish(2)
+    for each in (first, second):
+        insert_intent(access, delivery=each, code=code, idempotency_key=key or shown(orders, each).idempotency_key)
+    for _ in range(2):  # A repeated call must not remove the intent either.
+        run_operation(access, cancel_delivery, OneDelivery("apollo", str(first)))
+    assert run_operation(access, cancel_all_intents, IntentFilter("apollo", delivery=str(second))).cancelled == 1
+    assert orders.rows("sequence", "queue") == [(2,)]
+    assert [each.delivery for each in run_operation(access, list_intents, IntentQuery()).items] == [str(first)]
 
 
 def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
@@ -481,9 +470,13 @@ def test_send_now_predicts_the_fate_of_an_expired_last_attempt(access: Access, m
     assert len(orders.claim(mode=mode).leases) == (mode == "push")
 
 
-def test_a_cancellation_that_races_with_a_redrive_asks_for_a_repeat(access: Access, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("is_intent", [False, True])
+def test_a_cancellation_that_races_with_a_redrive_or_an_intent_asks_for_a_repeat(
+    access: Access, monkeypatch: pytest.MonkeyPatch, *, is_intent: bool
+):
     """Regression: the error said that nothing was left to cancel, and the delivery was then sent."""
-    [delivery] = new_recipient(access).publish()
+    orders = new_recipient(access)
+    [delivery] = [insert_intent(access)] if is_intent else orders.publish()
     monkeypatch.setattr("postseal.delivery.deliveries.cancel", AsyncMock(return_value=Cancelled.NOT_QUEUED))
     with pytest.raises(AdminError, match="cancel it again"):
         run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))

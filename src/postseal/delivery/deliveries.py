@@ -24,7 +24,7 @@ from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import Id, IdempotencyKey, ProjectId, Request, Result, Uuid, doc, from_milliseconds
 from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
-from postseal.rules.delivery import ADVICE, MAX_TRIES, Code, EnqueueCode, State, advise
+from postseal.rules.delivery import ADVICE, MAX_TRIES, Code, State, advise
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, parse_object
 
@@ -591,60 +591,47 @@ class Cancelled(StrEnum):
     """The delivery is already settled, or the project does not have it."""
 
 
-CANCEL_INTENT: LiteralString = """
-DELETE FROM intents WHERE tenant = %(tenant)s AND project = %(project)s AND delivery = %(delivery)s
-"""
-LOCK_QUEUED: LiteralString = """
-SELECT q.stream, q.sequence,
-       CASE WHEN q.stage = 'leased' AND q.due_at > clock_timestamp() THEN 'delivering'
-            WHEN q.expires_at <= clock_timestamp() THEN 'expired' ELSE 'cancelled' END
+_IN_PROJECT: LiteralString = """
 FROM {named} AS v
 CROSS JOIN LATERAL (
     SELECT d.project FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
     ORDER BY d.stream LIMIT 1
 ) AS d
-JOIN queue q ON q.tenant = ANY (ARRAY[v.tenant]) AND q.stream = v.stream AND q.sequence = v.sequence
 WHERE d.project = %(project)s
-FOR UPDATE OF q
 """.replace("{named}", NAMED)
+# An intent with the id of a delivery is never sent. It stays, so that the relay can report a conflict.
+CANCEL_INTENT: LiteralString = """
+DELETE FROM intents
+WHERE tenant = %(tenant)s AND project = %(project)s AND delivery = %(delivery)s AND NOT EXISTS (SELECT {in_project})
+""".replace("{in_project}", _IN_PROJECT)
+LOCK_QUEUED: LiteralString = """
+SELECT q.stream, q.sequence,
+       CASE WHEN q.stage = 'leased' AND q.due_at > clock_timestamp() THEN 'delivering'
+            WHEN q.expires_at <= clock_timestamp() THEN 'expired' ELSE 'cancelled' END
+FROM (SELECT v.* {in_project}) AS v
+JOIN queue q ON q.tenant = ANY (ARRAY[v.tenant]) AND q.stream = v.stream AND q.sequence = v.sequence
+FOR UPDATE OF q
+""".replace("{in_project}", _IN_PROJECT)
 
 
 async def cancel(connection: Connection, tenant: str, project: str, delivery: UUID) -> Cancelled:
-    """Cancel a pending delivery or an intent. If both have this id, the outcome is that of the delivery."""
+    """Cancel the project's delivery with this id, or else the intent. `find_delivery` chooses in the same way."""
     key = {"tenant": tenant, "project": project, "delivery": delivery}
     # The intent comes first. If a worker is signing it, this waits until the delivery exists.
-    has_intent = (await execute_indexed(connection, CANCEL_INTENT, key)).rowcount > 0
+    if (await execute_indexed(connection, CANCEL_INTENT, key)).rowcount:
+        return Cancelled.INTENT_CANCELLED
     row = await (await connection.execute(LOCK_QUEUED, key)).fetchone()
-    if has_intent and row is None:
-        signed = await find_delivery(connection, tenant, delivery, [project])
-        if signed is None or signed.state == "cancelled":
-            return Cancelled.INTENT_CANCELLED
     outcome = Cancelled(row[2]) if row else Cancelled.NOT_QUEUED
     if outcome in (Cancelled.CANCELLED, Cancelled.EXPIRED):
         await pending.end_listed(connection, pending.CANCEL_LISTED, tenant, [row])
     return outcome
 
 
-async def _require_unambiguous(connection: Connection, tenant: str, project: str, delivery: UUID) -> None:
-    """Raise `conflict` if the id names a delivery, and an intent with a conflict or another destination or key."""
-    cursor = await connection.execute(SHOW_INTENT, {"tenant": tenant, "delivery": delivery})
-    for intent in await decode_rows(cursor, UnsignedIntent):
-        found = await find_delivery(connection, tenant, delivery, [project]) if intent.project == project else None
-        if found is None or found.state == "unsealed":
-            return
-        is_repeat = (intent.destination, intent.idempotency_key) == (found.destination, found.idempotency_key)
-        if not is_repeat or intent.code == EnqueueCode.IDEMPOTENCY_CONFLICT:
-            problem = "nothing was cancelled, because a delivery and an intent have this id"
-            fix = f"postseal intent cancel {tenant} {project} --delivery {delivery}"
-            raise AdminError(Reason.CONFLICT, f"{problem}. An operator must first remove the intent: `{fix}`")
-
-
 async def cancel_as(connection: Connection, account: str, tenant: str, project: str, delivery: UUID) -> Cancelled:
     """Cancel a delivery or an intent, with an audit event. A cancelled or expired delivery is no error.
 
-    Raises `not_found`, and `conflict` if the delivery is in flight, was settled in another way, or shares its id.
+    Raises `not_found`, and `conflict` if the delivery is in flight or was settled in another way.
     """
-    await _require_unambiguous(connection, tenant, project, delivery)
     outcome = await cancel(connection, tenant, project, delivery)
     if outcome is Cancelled.DELIVERING:
         advice = "To prevent another attempt, first run `postseal destination disable`"
@@ -653,7 +640,7 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
         state = (await _require(connection, tenant, [project], delivery)).state
         if state in ("cancelled", "expired"):
             return Cancelled(state)
-        if state in ("pending", "delivering"):
+        if state in ("unsealed", "pending", "delivering"):
             raise AdminError(Reason.CONFLICT, "the delivery was queued during this call: cancel it again")
         advice = "use `postseal dead-letter dismiss`" if state == "dead" else "nothing is left to cancel"
         raise AdminError(Reason.CONFLICT, f"the delivery is {state} already: {advice}")
@@ -674,5 +661,5 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     show="delivery {delivery} will not be sent again; an earlier attempt may still take effect",
 )
 async def cancel_delivery(operator: Operator, request: OneDelivery) -> None:
-    """Cancel a pending delivery or an intent. Refuses an id that a delivery and an unrelated intent share."""
+    """Cancel a pending delivery or an intent. If both have this id, only the delivery is cancelled."""
     await cancel_as(operator.connection, operator.account, operator.tenant, request.project, UUID(request.delivery))
