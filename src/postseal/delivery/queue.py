@@ -391,6 +391,8 @@ class Settled(Struct, frozen=True, gc=False):
 
     fenced: set[QueueKey]
     changes: list[StateChange]
+    outdated: set[QueueKey]
+    """The failures at a URL that the destination no longer has. Their pauses do not count."""
 
 
 # `owned` locks all rows in order first, because the deletes and updates of one statement run in no defined order.
@@ -490,6 +492,8 @@ WITH presented AS MATERIALIZED (
 )
 SELECT stream, sequence, NULL AS state, NULL AS lasted_s FROM owned WHERE has_new_url IS NOT TRUE
 UNION ALL
+SELECT stream, sequence, 'outdated', NULL::float8 FROM presented WHERE has_new_url
+UNION ALL
 SELECT f.stream, NULL, CASE WHEN f.delivered THEN 'recovered' ELSE 'failing' END,
        extract(epoch FROM clock_timestamp() - f.was_failing_since)::float8
 FROM health f
@@ -520,9 +524,13 @@ async def settle(
         "limited": arrays.int8s([each.has_shown_limit for each in settlements]),
     }
     rows = await _execute(connection, SETTLE, parameters, commit_for=tenant if commit else None)
+    owned = {(stream, sequence) for stream, sequence, state, _ in rows if state is None}
     return Settled(
-        fenced={(each.stream, each.sequence) for each in settlements}.difference(row[:2] for row in rows),
-        changes=[StateChange(stream, state, lasted_s) for stream, _, state, lasted_s in rows if state is not None],
+        fenced={(each.stream, each.sequence) for each in settlements} - owned,
+        changes=[
+            StateChange(stream, state, lasted_s) for stream, sequence, state, lasted_s in rows if sequence is None
+        ],
+        outdated={(stream, sequence) for stream, sequence, state, _ in rows if state == "outdated"},
     )
 
 

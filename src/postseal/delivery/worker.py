@@ -128,6 +128,7 @@ class _Push:
     """None releases the delivery without charging an attempt."""
     paused_until_s: float = -inf
     """The end of the pause that the receiver requested."""
+    is_first_pause: bool = False
     has_shown_limit: bool = False
 
 
@@ -526,9 +527,7 @@ class Worker:
         )
         push.has_shown_limit = push.attempted.delivered and flow.limited_s >= began_s
         if pause:
-            push.paused_until_s = self._clock() + pause.seconds
-            if pause.is_first:
-                self._reports.add("paused", lease.destination_path, push.attempted.code)
+            push.paused_until_s, push.is_first_pause = self._clock() + pause.seconds, pause.is_first
 
     def _mark_stall(self, result: AttemptResult, stalls_before: int) -> AttemptResult:
         """Mark a missing response as our fault if the process was frozen during the push."""
@@ -576,6 +575,8 @@ class Worker:
         for push in pushes:
             if push.paused_until_s > self._clock():
                 store = partial(self._store_pause, batch.tenant, self._decide(push), push.paused_until_s)
+                if push.is_first_pause and push.attempted:
+                    self._reports.add("paused", push.lease.destination_path, push.attempted.code)
                 # The pause goes first, because a release that cannot run yet blocks the tenant's later writes.
                 self._deferred.insert(0, _DeferredWrite(batch.tenant, store, push.paused_until_s))
 
@@ -618,8 +619,10 @@ class Worker:
         )
 
     def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:
-        """Count committed results, and report dead letters and the destinations whose state changed."""
+        """Count committed results, and report pauses, dead letters and the destinations whose state changed."""
         for push, result in results.items():
+            if push.is_first_pause and (result.stream, result.sequence) not in settled.outdated:
+                self._reports.add("paused", push.lease.destination_path, result.code)
             if (result.stream, result.sequence) in settled.fenced:
                 batch.counts.fenced += 1
                 continue

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from queueing import NOWHERE, FakeSender, StillClock, answering, batch_worker, fill, make_destination, run_batch, sql
+from structlog.testing import capture_logs
 
 from fleet import local_operator
 from postseal.database.access import Access
@@ -47,7 +48,9 @@ async def test_the_old_url_does_not_delay_the_new_one(
     make_destination(access, queued=1)
     clock = StillClock()
     one = batch_worker(database, FakeSender(answer), clock=clock)
-    await run_batch(one)
+    with capture_logs() as logs:
+        await run_batch(one)
+    assert ("destinations_paused" in str(logs)) == (failure is THROTTLED and not is_in_flight)
     if not is_in_flight:
         await change_destination(operator, MOVE)
     clock.now_s += 0.5
