@@ -583,6 +583,7 @@ async def test_every_dropped_unique_key_is_reported_with_the_statement_that_rest
         "ALTER TABLE intents DISABLE TRIGGER USER",
         "ALTER TABLE intents ENABLE REPLICA TRIGGER intents_without_policy",
         "DROP TRIGGER intents_without_policy ON intents",
+        "CREATE OR REPLACE TRIGGER intents_without_policy AFTER DELETE ON intents EXECUTE FUNCTION check_intent()",
         "ALTER TABLE holds DISABLE TRIGGER ALL",
     ],
 )

@@ -617,8 +617,9 @@ async def find_unsafe_tables(connection: Connection) -> list[str]:
     return problems
 
 
+# The definition loses its implicit casts, so that it reads as in the migration.
 ACTIVE_TRIGGERS: LiteralString = """
-SELECT relname, tgname FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid
+SELECT replace(pg_get_triggerdef(t.oid, true), '::oid', '') FROM pg_trigger t JOIN pg_class c ON c.oid = tgrelid
 WHERE relnamespace = 'postseal'::regnamespace AND tgenabled IN ('O', 'A')
 """
 # Internal triggers enforce the foreign keys. An interrupted `pg_restore --disable-triggers` can leave them off.
@@ -631,17 +632,18 @@ ORDER BY relname
 
 
 async def find_inactive_triggers(connection: Connection) -> list[str]:
-    """Describe each missing or disabled trigger of the migrations, and each table whose foreign keys are disabled."""
-    active = await (await connection.execute(ACTIVE_TRIGGERS)).fetchall()
+    """Describe each missing, changed or disabled trigger, and each table whose foreign keys are disabled."""
+    active = {definition async for (definition,) in await connection.execute(ACTIVE_TRIGGERS)}
+    statements = " ".join(_read_statements().split())
     unchecked = [
         f"a table's foreign keys are disabled: as a superuser, run `ALTER TABLE postseal.{table} ENABLE TRIGGER ALL`"
         async for (table,) in await connection.execute(WITHOUT_FOREIGN_KEYS, _listed_tables())
     ]
     return unchecked + [
-        f"the trigger {name} on table {table} is missing or disabled: as the owner, run"
-        f" `SET search_path = postseal; CREATE OR REPLACE {' '.join(definition.split())}`"
-        for definition, name, table in re.findall(r"CREATE (TRIGGER (\w+) .*? ON (\w+)[^;]+)", _read_statements())
-        if (table, name) not in active
+        f"the trigger {name} on table {table} is missing, changed or disabled: as the owner, run"
+        f" `SET search_path = postseal; CREATE OR REPLACE {definition}`"
+        for definition, name, table in re.findall(r"CREATE (TRIGGER (\w+) .*? ON (\w+)[^;]+)", statements)
+        if f"CREATE {definition}" not in active
     ]
 
 
