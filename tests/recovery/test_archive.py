@@ -435,7 +435,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3]:
         monkeypatch.setenv(name, "hunter2")
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.port}")
     monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
-    monkeypatch.setattr(archive, "UPLOAD_PAUSES_S", (0.0, 0.0))
+    monkeypatch.setattr(archive, "RETRY_PAUSES_S", (0.0, 0.0, 0.0))
     app.test_client().put(f"/{bucket}")
     s3 = S3(f"s3://{bucket}/cell/0", S3Store(bucket, prefix="cell/0"))
     thread = threading.Thread(target=server.serve_forever, args=[0.01])
@@ -492,16 +492,33 @@ async def test_rows_stay_until_the_bucket_returns_every_file(history: History, s
 @pytest.mark.parametrize(
     ("status", "code"), [(400, "RequestTimeout"), (409, "ConditionalRequestConflict"), (503, "SlowDown")]
 )
-async def test_an_upload_is_repeated_after_a_brief_fault(
-    history: History, s3: S3, monkeypatch: pytest.MonkeyPatch, status: int, code: str
-) -> None:
+async def test_an_upload_is_repeated_after_a_brief_fault(history: History, s3: S3, status: int, code: str) -> None:
     """Regression: one such response ended the run for all tenants."""
-    monkeypatch.setattr(archive, "MAX_RETRIES", 0)
     refusals = [Response(f"<Error><Code>{code}</Code></Error>", status)]
     history.url, s3.refuse = s3.url, lambda request: refusals.pop() if request.method == "PUT" and refusals else None
     history.execute(SWEEP)
     assert ((await history.archive()).parts, refusals) == (1, [])
     assert not await history.violations()
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "count"), [(400, "ExpiredToken", 1), (501, "NotImplemented", 1), (503, "SlowDown", 4)]
+)
+@pytest.mark.parametrize("method", ["PUT", "GET"])
+async def test_only_a_brief_fault_is_retried_and_in_one_layer(
+    s3: S3, method: str, status: int, code: str, count: int
+) -> None:
+    bucket, methods = await archive.open_storage(s3.url), list[str]()
+
+    def refuse(request: Request) -> Response | None:
+        methods.append(request.method)
+        return Response(f"<Error><Code>{code}</Code></Error>", status) if request.method == method else None
+
+    s3.refuse = refuse
+    with pytest.raises(StorageError):
+        async with bucket.create("acme", "part") as folder:
+            (folder / "file").touch()
+    assert methods.count(method) == count
 
 
 async def test_a_part_that_cannot_be_listed_keeps_its_rows(history: History, s3: S3) -> None:
@@ -564,7 +581,7 @@ async def test_only_a_lasting_error_counts_against_an_object(s3: S3) -> None:
     for code, kind, advice in (
         ("KMS.AccessDeniedException", archive.ObjectRefused, "permissions"),
         ("InvalidObjectState", archive.ObjectRefused, "storage class"),
-        ("KMS.ThrottlingException", StorageError, "later"),
+        ("KMS.ThrottlingException", archive._BriefFault, "later"),
         ("RequestTimeTooSkewed", StorageError, "clock"),
     ):
         s3.fault = lambda _request, code=code: Response(f"<Code>{code}</Code>", 400)
@@ -609,10 +626,7 @@ ODD_LISTING = """<ListBucketResult><Contents>
         (200, "<html>Sign in</html>", "is not S3"),
     ],
 )
-async def test_a_buckets_response_is_not_reported_as_a_timeout(
-    s3: S3, monkeypatch: pytest.MonkeyPatch, status: int, body: str, advice: str
-) -> None:
-    monkeypatch.setattr(archive, "MAX_RETRIES", 0)
+async def test_a_buckets_response_is_not_reported_as_a_timeout(s3: S3, status: int, body: str, advice: str) -> None:
     s3.fault = lambda _: Response(body, status)
     with pytest.raises(StorageError, match=advice):
         await archive.open_storage(s3.url)
@@ -684,7 +698,6 @@ async def test_a_wrong_location_is_refused_without_its_secrets(s3: S3, monkeypat
     for location in ("", "s3://", "s3://id:hunter2@bucket", "s3://bucket/../other", "https://host/?key=hunter2"):
         await refuse(location, "is invalid")
     await refuse("s3://missing", "NoSuchBucket")
-    monkeypatch.setattr(archive, "MAX_RETRIES", 0)
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1/hunter2")
     await refuse(s3.url, "no usable response")
     for name, value in (
@@ -714,10 +727,7 @@ async def test_verify_reports_an_extra_object_in_a_recorded_part(history: Histor
 
 
 @pytest.mark.parametrize(("status", "body"), [(503, "<Error><Code>SlowDown</Code></Error>"), (429, "hunter2")])
-async def test_a_busy_bucket_is_not_blamed_on_the_settings(
-    s3: S3, monkeypatch: pytest.MonkeyPatch, status: int, body: str
-) -> None:
-    monkeypatch.setattr(archive, "MAX_RETRIES", 1)
+async def test_a_busy_bucket_is_not_blamed_on_the_settings(s3: S3, status: int, body: str) -> None:
     s3.fault = lambda request: Response(body, status) if request.method == "PUT" else None
     with pytest.raises(StorageError, match=rf"HTTP {status}\. .* Repeat the command later\.$"):
         async with (await archive.open_storage(s3.url)).create("acme", "part") as folder:

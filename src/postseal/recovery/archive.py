@@ -18,11 +18,11 @@ import re
 import secrets
 import shutil
 import time
-from collections.abc import AsyncGenerator, Collection, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import partial
+from functools import partial, wraps
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
@@ -65,15 +65,16 @@ S3_URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]*)(?P<prefix>(?:/[\w=-][
 ENDPOINT_URL = re.compile(r"https?://(?P<host>[\w.-]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,5}))?(/[\w./-]*)?", re.ASCII)
 MAX_OBJECT_BYTES = 256 << 20  # A full part has about 20 MB.
 REQUEST_TIMEOUT = timedelta(minutes=2)
-MAX_RETRIES = 4
-UPLOAD_PAUSES_S = (2.0, 10.0)
-"""The library retries for only a second, and does not retry an upload after a timeout or a conflict."""
+RETRY_PAUSES_S = (0.5, 2.0, 10.0)
+"""The library's own retries are off. They do not cover an upload after a timeout or a conflict."""
 LISTING_TIMEOUT_S = 900.0  # A faulty storage can return the same page forever.
 TEMPORARY_PREFIX = "postseal-part-"
 ABANDONED_AFTER_S = 3_600.0
 """A younger temporary folder is never removed, because its run may not have locked it yet."""
 OBJECT_CODES = re.compile(r"AccessDenied|InvalidObjectState|KMS\.(?!Throttling)")
 """The lasting S3 errors that can affect a single object."""
+BRIEF_FAULTS = re.compile(r"HTTP (408|429|5(?!01))|RequestTimeout|OperationAborted|KMS\.Throttling|no usable response")
+"""The problems, as `_explain` describes them, that a retry can overcome."""
 SLOW_LINK = "Each file must arrive within two minutes. On a slow link, archive to a folder and upload that."
 S3_ADVICE = {
     "RequestTimeout": f"Check the network. {SLOW_LINK}",
@@ -87,6 +88,22 @@ S3_ADVICE = {
 
 class ObjectRefused(StorageError):
     """The bucket refuses one object or prefix. Other tenants and parts may still work."""
+
+
+class _BriefFault(StorageError):
+    """A failure of the bucket that a retry can overcome."""
+
+
+def _retrying[**P, T](request: Callable[P, Awaitable[T]]) -> Callable[P, Awaitable[T]]:
+    @wraps(request)
+    async def repeat(*args: P.args, **kwargs: P.kwargs) -> T:
+        for pause_s in RETRY_PAUSES_S:
+            with suppress(_BriefFault):
+                return await request(*args, **kwargs)
+            await asyncio.sleep(pause_s)
+        return await request(*args, **kwargs)
+
+    return repeat
 
 
 class Folder:
@@ -154,14 +171,14 @@ class Bucket:
                 prefix=prefix,
                 checksum_algorithm="SHA256",  # Object Lock requires a checksum.
                 client_options={"timeout": REQUEST_TIMEOUT, "allow_http": os.environ.get("AWS_ALLOW_HTTP") == "true"},
-                retry_config={"max_retries": MAX_RETRIES},
+                retry_config={"max_retries": 0},
             )
 
     async def check(self) -> None:
         """Require a bucket that can be listed. Otherwise a wrong bucket or endpoint would look like lost parts."""
         await self._has_object("")
         try:
-            absent = await run_in_thread(partial(self._download, f"absent-{secrets.token_hex(8)}"))
+            absent = await self._download(f"absent-{secrets.token_hex(8)}")
         except StorageError:  # The credentials may cover only the tenants' folders.
             return
         if absent is not None:  # The library takes any web page for an empty listing.
@@ -174,6 +191,7 @@ class Bucket:
         """Whether the tenant has an object here, even one that only stands for an empty folder."""
         return await self._has_object(f"{tenant}/")
 
+    @_retrying
     async def _has_object(self, folder: str) -> bool:
         with self._hiding_secrets("list", folder):
             pages = self._store.list(folder, chunk_size=1)  # pyright: ignore[reportUnknownMemberType]
@@ -187,26 +205,16 @@ class Bucket:
             for file in sorted(backup.list_files(Path(folder)).values(), key=lambda file: file.name == backup.MANIFEST):
                 await self._upload(f"{tenant}/{part}/{file.name}", file.read_bytes())
 
+    @_retrying
     async def _upload(self, key: str, content: bytes) -> None:
-        for pause_s in UPLOAD_PAUSES_S:
-            try:
-                return await self._upload_once(key, content)
-            except ObjectRefused:
-                raise
-            except StorageError:
-                await asyncio.sleep(pause_s)
-        return await self._upload_once(key, content)
-
-    async def _upload_once(self, key: str, content: bytes) -> None:
         from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415
 
         # If a response was lost, the retry finds its own object. The comparison below tells if it is ours.
         with self._hiding_secrets("write to", key), suppress(AlreadyExistsError):
             await run_in_thread(partial(self._store.put, key, content, mode="create", use_multipart=False))
-        if await run_in_thread(partial(self._download, key)) != content:
-            raise StorageError(
-                f"{self.location}/{key} is missing or differs from its upload. Check the bucket, then repeat."
-            )
+        if (stored := await run_in_thread(partial(self._read, key))) != content:
+            kind = _BriefFault if stored is None else StorageError  # The library reports any 409 as an existing object.
+            raise kind(f"{self.location}/{key} is missing or differs from its upload. Check the bucket, then repeat.")
 
     @asynccontextmanager
     async def open(self, tenant: str, part: str, files: Collection[str]) -> AsyncGenerator[Path]:
@@ -216,7 +224,7 @@ class Bucket:
             raise ArchiveError(f"{url} was edited: its manifest does not list {min(unknown)}. Move that file out.")
         with _temporary_folder() as folder:
             for name in files:
-                if (content := await run_in_thread(partial(self._download, f"{tenant}/{part}/{name}"))) is not None:
+                if (content := await self._download(f"{tenant}/{part}/{name}")) is not None:
                     Path(folder, name).write_bytes(content)  # noqa: ASYNC240 - a thread could outlive the folder
             try:
                 yield Path(folder)
@@ -227,6 +235,7 @@ class Bucket:
         """Return the names of the tenant's parts, and of anything else beside them."""
         return {name.partition("/")[0] for name in await self._list(f"{tenant}/")}
 
+    @_retrying
     async def _list(self, folder: str) -> set[str]:
         """Return the keys below a folder, relative to it. Omits the object that some tools create for the folder."""
         with self._hiding_secrets("list", folder):
@@ -234,7 +243,11 @@ class Bucket:
             keys = run_in_thread(lambda: {each["path"][len(folder) :] for page in pages for each in page} - {""})
             return await asyncio.wait_for(keys, LISTING_TIMEOUT_S)
 
-    def _download(self, key: str) -> bytes | None:
+    @_retrying
+    async def _download(self, key: str) -> bytes | None:
+        return await run_in_thread(partial(self._read, key))
+
+    def _read(self, key: str) -> bytes | None:
         """Return an object, or None if it is missing. An oversized object is cut off, so that its checksum fails."""
         with self._hiding_secrets("read from", key), suppress(FileNotFoundError):
             content = bytearray()
@@ -253,6 +266,8 @@ class Bucket:
         except Exception as error:  # noqa: BLE001 - the library also raises built-in exceptions
             problem = _explain(str(error), is_rows_file=key.endswith(backup.ROWS_SUFFIX))
             kind = ObjectRefused if OBJECT_CODES.match(problem) else StorageError
+            if BRIEF_FAULTS.match(problem) and not isinstance(error, TimeoutError):  # That is LISTING_TIMEOUT_S.
+                kind = _BriefFault
             raise kind(f"Cannot {action} {self.location}/{key}: {problem}") from None
         except BaseException as error:
             if type(error).__name__ != "PanicException":  # The library does not export this class.
