@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from typing import LiteralString
 
 import pytest
 from running import on, started
@@ -76,6 +77,17 @@ def test_a_dead_letter_is_shown_with_its_cause_and_the_next_step(
     shown = on_database("delivery", "show", "acme", delivery).text
     assert f"Attempt 1 failed ({code})" in shown
     assert f"`postseal dead-letter {command}`" in shown
+
+
+@pytest.mark.parametrize("change", ["UPDATE payloads SET expires_at = now()", "DELETE FROM payloads"])
+def test_a_dead_letter_whose_payload_has_expired_is_not_offered_for_a_redrive(
+    on_database: Cli, access: Access, change: LiteralString
+):
+    orders = new_recipient(access)
+    [delivery] = orders.kill()
+    orders.as_owner(change)
+    shown = on_database("delivery", "show", "acme", delivery).text
+    assert ("payload has expired" in shown, "redrive" in shown) == (True, False)
 
 
 def test_a_confirmation_excludes_later_dead_letters(on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch):

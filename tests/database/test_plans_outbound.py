@@ -265,7 +265,11 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
             *FOUND_IN,
         ],
     ),
-    ("show", SHOW, [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT, HEAD, ("devices_pkey", {"tenant", "device"})]),
+    (
+        "show",
+        SHOW,
+        [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT, HEAD, PAYLOAD, HOLD, ("devices_pkey", {"tenant", "device"})],
+    ),
     ("replace", EXPIRE_REPLACED, [REPLACED, QUEUE, QUEUE]),
     ("replaceable", FIND_REPLACEABLE, [(REPLACED[0], REPLACED[1] - {"sequence"}), QUEUE]),
     (

@@ -15,7 +15,7 @@ from msgspec import Meta, structs
 
 from postseal.database import arrays
 from postseal.database.transaction import Connection, execute_indexed
-from postseal.delivery.deliveries import NAMED, OneDelivery, find_delivery, narrow
+from postseal.delivery.deliveries import HAS_PAYLOAD, NAMED, PAYLOAD_EXPIRED, OneDelivery, find_delivery, narrow
 from postseal.delivery.listing import MAX_PAGE_ROWS, PageLimit
 from postseal.delivery.pending import (
     IN_SCOPE,
@@ -270,15 +270,6 @@ CROSS JOIN LATERAL (
 ) AS s
 WHERE s.state = 'dead' AND s.project = %(project)s
 """.replace("{named}", NAMED)
-_HAS_PAYLOAD: LiteralString = """
-      AND (
-          SELECT p.expires_at <= now() IS NOT TRUE
-                 OR (SELECT true FROM holds h WHERE h.tenant = p.tenant ORDER BY h.hold LIMIT 1)
-          FROM payloads p
-          WHERE p.tenant = s.tenant AND p.stream = s.stream AND p.sequence BETWEEN s.sequence AND s.sequence
-          ORDER BY p.sequence LIMIT 1
-      )
-"""
 _LISTED: LiteralString = "SELECT * FROM (SELECT * FROM {keys}) AS s WHERE true".replace("{keys}", LISTED_KEYS)
 # The locks need a statement of their own. A statement that waits for a lock does not see what the holder inserted, so
 # the redrive would miss a new delivery that replaces the dead letter.
@@ -293,7 +284,7 @@ CROSS JOIN LATERAL (
     ORDER BY d.stream LIMIT 1 FOR SHARE
 ) AS d
 WHERE coalesce(d.disabled_reason, '') NOT IN ('retired', 'deleted')
-""".replace("{found}", _LISTED + _HAS_PAYLOAD)
+""".replace("{found}", f"{_LISTED} AND {HAS_PAYLOAD}")
 # The state is checked again under the row lock, because the dead letter may have been dismissed since this snapshot.
 # The payload's expiry is cleared even if this snapshot shows none, because a sweep may have set it since.
 # A replaced delivery expires as in `queue.EXPIRE_REPLACED`. Otherwise it would undo the effect of its successor.
@@ -355,7 +346,7 @@ SELECT count(*), (SELECT count(*) FROM ordered), count(*) FILTER (WHERE is_expir
        count(*) FILTER (WHERE NOT is_expired AND stream IN (SELECT stream FROM targets WHERE is_disabled)),
        count(*) FILTER (WHERE NOT is_expired AND stream IN (SELECT stream FROM targets WHERE has_left))
 FROM queued
-""".replace("{found}", _LISTED + _HAS_PAYLOAD)
+""".replace("{found}", f"{_LISTED} AND {HAS_PAYLOAD}")
 
 # The last row that was examined is returned even if it does not match, because the next batch starts there.
 SCAN = _filtered(
@@ -363,13 +354,13 @@ SCAN = _filtered(
 SELECT settled_at, stream, sequence, matches, ordinal FROM (
     SELECT s.settled_at, s.stream, s.sequence,
            row_number() OVER so_far AS ordinal, lead(false, 1, true) OVER so_far AS is_last,
-           NOT %(needs_payload)s::boolean OR true {has_payload} AS matches
+           NOT %(needs_payload)s::boolean OR {has_payload} AS matches
     {from}
     WINDOW so_far AS (ORDER BY s.settled_at, s.stream, s.sequence ROWS UNBOUNDED PRECEDING)
     ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(scanned)s
 ) AS scanned
 WHERE matches OR is_last OR ordinal = %(scanned)s ORDER BY settled_at, stream, sequence LIMIT %(rows)s
-""".replace("{has_payload}", _HAS_PAYLOAD)
+""".replace("{has_payload}", HAS_PAYLOAD)
 )
 NEWEST: LiteralString = """
 SELECT settled_at FROM settlements WHERE tenant = %(tenant)s AND project = %(project)s AND state = 'dead'
@@ -657,10 +648,8 @@ async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminErr
     elif found.state == "dead" and found.destination_disabled_reason == "retired":
         return AdminError(Reason.CONFLICT, "the dead letter cannot be sent because its device is retired: dismiss it")
     elif found.state == "dead":
-        if await operator.execute(FIND_ONE + _HAS_PAYLOAD, project=request.project, delivery=UUID(request.delivery)):
-            return AdminError(Reason.CONFLICT, "the delivery's last attempt failed during this call: repeat the call")
-        advice = "enqueue the data with a new idempotency key, and dismiss this delivery"
-        return AdminError(Reason.CONFLICT, f"the payload has expired: {advice}")
+        repeat = "the delivery's last attempt failed during this call: repeat the call"
+        return AdminError(Reason.CONFLICT, PAYLOAD_EXPIRED if found.is_payload_expired else repeat)
     elif found.state == "pending":
         advice = "the delivery is pending: use `postseal delivery send-now` or `postseal delivery cancel`"
     else:

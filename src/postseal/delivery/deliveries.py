@@ -31,6 +31,7 @@ from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json, parse_obj
 MAX_ATTEMPTS_SHOWN = 100
 PATH = "/v1/admin/projects/{project}/deliveries"
 MAY_HAVE_RUN = "The device has claimed it, so its handler may be running or may have run."
+PAYLOAD_EXPIRED = "the payload has expired: enqueue the data with a new idempotency key, and dismiss this delivery"
 ENQUEUE_REASONS = (
     Reason.PAYLOAD_INVALID,
     Reason.IDEMPOTENCY_CONFLICT,
@@ -303,6 +304,7 @@ class DeliveryDetails(Delivery):
     is_rate_limited: bool | None = None
     behind_sequence: int | None = None
     has_device_left: bool | None = None
+    is_payload_expired: bool | None = None
 
 
 STATEMENT_STATE: LiteralString = STATE.replace("clock_timestamp()", "statement_timestamp()")
@@ -310,6 +312,14 @@ NAMED: LiteralString = """(
     SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN %(delivery)s AND %(delivery)s
     ORDER BY v.delivery LIMIT 1
 )"""
+HAS_PAYLOAD: LiteralString = """(
+    SELECT p.expires_at <= now() IS NOT TRUE
+           OR (SELECT true FROM holds h WHERE h.tenant BETWEEN p.tenant AND p.tenant ORDER BY h.tenant LIMIT 1)
+    FROM payloads p
+    WHERE p.tenant = s.tenant AND p.stream = s.stream AND p.sequence BETWEEN s.sequence AND s.sequence
+    ORDER BY p.sequence LIMIT 1
+)"""
+"""True if the payload of the delivery `s` can still be sent. Otherwise false or NULL."""
 SHOW: LiteralString = (
     """
 SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v.idempotency_key,
@@ -328,7 +338,8 @@ SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v
            SELECT d.project = ANY (r.left_projects) FROM devices r
            WHERE d.mode = 'pull' AND r.tenant = d.tenant AND r.device BETWEEN d.destination AND d.destination
            ORDER BY r.device LIMIT 1
-       ) AS has_device_left
+       ) AS has_device_left,
+       CASE WHEN s.state IS NOT NULL THEN nullif({has_payload} IS NOT TRUE, false) END AS is_payload_expired
 FROM {named} AS v
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
@@ -338,6 +349,7 @@ JOIN destination_health h ON h.tenant = ANY (ARRAY[v.tenant]) AND h.stream = v.s
 LEFT JOIN queue q ON q.tenant = ANY (ARRAY[v.tenant]) AND q.stream = v.stream AND q.sequence = v.sequence
 LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[v.tenant]) AND s.stream = v.stream AND s.sequence = v.sequence
 """.replace("{named}", NAMED)
+    .replace("{has_payload}", HAS_PAYLOAD)
     .replace("{head}", HEAD)
     .replace("{sole_worker}", SOLE_WORKER)
     .replace("{next_attempt}", NEXT_ATTEMPT)
@@ -491,10 +503,12 @@ def _as_sentence(advice: str) -> str:
     return f"{advice[0].upper()}{advice[1:]}."
 
 
-def _advise_on_dead_letter(code: Code, advice: str | None) -> str:
+def _advise_on_dead_letter(code: Code, advice: str | None, *, is_payload_expired: bool) -> str:
     if code == Code.REJECTED:
         return "The device's refusal is final. Use `postseal dead-letter dismiss`."
     fix = _as_sentence(advice or "fix the cause")
+    if is_payload_expired:
+        return f"{fix} {_as_sentence(PAYLOAD_EXPIRED)}"
     redrive = "Until its payload expires, `postseal dead-letter redrive` can send it again."
     return fix if code == Code.UNTRUSTED else f"{fix} {redrive}"
 
@@ -508,7 +522,7 @@ def _view(delivery: Document) -> View:
     advice = advise(code, status, is_nats=bool(delivery.get("isNats")))
     if delivery["state"] == "dead":
         record["why"] = f"Attempt {delivery['attempt']} failed ({code}), and the delivery is now a dead letter."
-        record["advice"] = _advise_on_dead_letter(code, advice)
+        record["advice"] = _advise_on_dead_letter(code, advice, is_payload_expired="isPayloadExpired" in record)
     elif "why" in record:
         record["why"] = record["why"]["sentence"]
         if delivery["why"]["code"] == Wait.BACKING_OFF:
