@@ -32,7 +32,6 @@ TABLES = (
     "deliveries",
     "intents",
     "enqueue_logins",
-    "former_logins",
     "destination_secrets",
     "destination_health",
     "destinations",

@@ -159,9 +159,9 @@ async def allow(access: Access, login: str) -> None:
         await allow_login(local_operator(admin, "acme"), NewLogin(login=login, projects=["apollo"]))
 
 
-async def disallow(access: Access, login: str) -> None:
+async def disallow(access: Access, login: str, tenant: str = "acme") -> None:
     async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
-        await disallow_login(local_operator(admin, "acme"), LoginName(login=login))
+        await disallow_login(local_operator(admin, tenant), LoginName(login=login))
 
 
 @pytest.mark.anyio
@@ -256,6 +256,51 @@ async def test_the_open_intent_of_a_login_stops_no_other_tenants_move_or_deletio
                 await delete_tenant(cell, "os:ada", "contract ended", grace_hours=0)
             async with open_cell(access, "umbra") as cell:
                 assert f"session {connection.info.backend_pid} " in str(await fences.drain(cell))
+
+
+@pytest.mark.anyio
+async def test_a_prepared_intent_stops_only_its_own_tenant(target: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
+    target.migrate()
+    await number_cell(target, 1)
+    with own_server() as server:
+        execute(access := server.access, "ALTER SYSTEM SET max_prepared_transactions = 1")
+        for tenant in ("acme", "umbra", "zenith"):
+            new_tenant(access, tenant)
+        server.stop()
+        server.start()
+        with new_application(access) as application:
+            application.allow(tenant="umbra")
+            with application.connect() as connection:
+                connection.execute(*new_intent(tenant="umbra").psycopg())
+                connection.execute("SET LOCAL ROLE postseal_enqueue; PREPARE TRANSACTION 'order'")
+            await disallow(access, application.login, "umbra")
+        server.stop()
+        server.start()
+        await Cells(access, target, Settings()).move()
+        async with open_cell(access, "zenith") as cell:
+            await delete_tenant(cell, "os:ada", "contract ended", grace_hours=0)
+        async with open_cell(access, "umbra") as cell:
+            assert "the prepared transaction 'order' " in str(await fences.drain(cell))
+
+
+@pytest.mark.anyio
+async def test_a_lock_on_intents_without_an_intent_stops_no_tenant(access: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(fences, "DRAIN_S", 0)
+    new_tenant(access)
+    with new_application(access) as unknown, unknown.connect() as connection:
+        connection.execute("INSERT INTO postseal.intents (tenant) SELECT 'acme' WHERE false")
+        async with open_cell(access, "acme") as cell:
+            assert await fences.drain(cell) is None
+
+
+def test_an_intent_is_refused_if_another_session_has_taken_its_lock(access: Access, application: Application):
+    """Waiting would let that session stall the application. Without the lock, a move would miss the intent."""
+    with application.connect() as connection, as_owner(access) as other:
+        [(transaction,)] = connection.execute("SELECT pg_current_xact_id()::xid")
+        other.execute("SELECT pg_advisory_lock(intent_lock('acme', %s))", [transaction])
+        with pytest.raises(errors.SerializationFailure):
+            connection.execute(*new_intent().psycopg())
 
 
 @pytest.mark.anyio
@@ -407,16 +452,3 @@ def test_a_command_of_the_owner_copies_intents_after_its_login_has_expired(acces
             execute(access, f'REVOKE postseal_owner FROM "{temporary.login}"')
             connection.execute(*new_intent().psycopg())
     assert execute(access, "SELECT FROM intents") == 1
-
-
-def test_former_logins_reach_no_other_cluster(access: Access, application: Application, target: Access, archive: Path):
-    """Regression: another tenant's login had the same number there, and blocked this tenant's move and deletion."""
-    asyncio.run(disallow(access, application.login))
-    back_up(access, archive)
-    with empty_database(access) as restored:
-        restore(restored, archive, "os:ada")
-        assert not execute(restored, "SELECT FROM former_logins")
-    target.migrate()
-    asyncio.run(number_cell(target, 1))
-    asyncio.run(Cells(access, target, Settings()).move())
-    assert not execute(target, "SELECT FROM former_logins")

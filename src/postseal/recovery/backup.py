@@ -622,7 +622,6 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
     for name in await sort_tables(connection, names):
         skipped += [f"{name}.{column}" for column in await _load_table(connection, name, archive, manifest)]
     await connection.execute(BIND_LOGINS)
-    await connection.execute("DELETE FROM former_logins")
 
     async for (name,) in await connection.execute(SEQUENCE_NAMES):
         # A rollback undoes `setval` only if the same transaction has restarted the sequence.

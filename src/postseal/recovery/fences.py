@@ -61,8 +61,6 @@ UPDATE enqueue_logins SET projects = projects WHERE tenant = %(tenant)s AND tena
 DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
 # Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.
 END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
-# After the wait for open transactions, no former login can have an intent.
-FORGET_LOGINS: LiteralString = "DELETE FROM former_logins WHERE tenant = %(tenant)s"
 FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
 VALID_LOGINS: LiteralString = "SELECT login, tenant FROM enqueue_logins WHERE login = pg_get_userbyid(role)"
 HOLDS: LiteralString = "SELECT hold FROM holds WHERE tenant = %(tenant)s"
@@ -187,42 +185,49 @@ async def delete_tenant(
     return sorted(login for login, tenant in logins if tenant == cell.tenant)
 
 
-# A transaction that has written to `intents` counts if it belongs to a present or former login of this tenant.
-# A session keeps the number of its role, even if the role is renamed or dropped, or loses its membership.
-#
-# Apart from that, the owner's transactions never count. A transaction of any other role counts in three cases:
+# The owner's transactions do not count here. A transaction of any other role counts in two cases:
 # * It belongs to the service. It need not have written yet, because its snapshot may hide the fence.
 # * It belongs to a login of this tenant. This is a second guard, besides TOUCH_LOGINS.
-# * It has written to `intents`, and neither table knows its role. An administrator may have deleted the row by hand.
 OPEN_TRANSACTIONS: LiteralString = """
-WITH logins AS (
-    SELECT tenant, role::oid, true AS is_allowed FROM enqueue_logins WHERE role IS NOT NULL
-    UNION ALL SELECT tenant, role, false FROM former_logins
-), writers AS (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
 SELECT l.virtualxid, format('session %%s of %%s', pid, pg_get_userbyid(a.usesysid))
 FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = current_database()
-  AND CASE
-      WHEN pid IN (TABLE writers) AND a.usesysid IN (SELECT role FROM logins WHERE tenant = %(tenant)s) THEN true
-      WHEN pg_has_role(a.usesysid, current_user, 'MEMBER') THEN false
-      ELSE EXISTS (
-              SELECT FROM pg_roles r
-              WHERE r.rolname = ANY (%(service_roles)s::text[]) AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
-          )
-          OR a.usesysid IN (SELECT role FROM logins WHERE tenant = %(tenant)s AND is_allowed)
-          OR (pid IN (TABLE writers) AND a.usesysid NOT IN (SELECT role FROM logins))
-      END
+  AND NOT pg_has_role(a.usesysid, current_user, 'MEMBER')
+  AND (
+      EXISTS (
+          SELECT FROM pg_roles r
+          WHERE r.rolname = ANY (%(service_roles)s::text[]) AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
+      )
+      OR a.usesysid IN (SELECT role::oid FROM enqueue_logins WHERE tenant = %(tenant)s)
+  )
 """
-# A prepared transaction can write nothing more, so it counts only if it has written to our schema.
-# It counts for every tenant, because PostgreSQL records only its last role, which SET ROLE can change.
-PREPARED_TRANSACTIONS: LiteralString = """
-WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted)
-SELECT p.transaction::text, format('the prepared transaction %%L of %%s', p.gid, p.owner)
-FROM pg_prepared_xacts p
-JOIN locks own ON own.transactionid = p.transaction
-JOIN locks l ON l.virtualtransaction = own.virtualtransaction AND l.mode <> 'AccessShareLock'
-JOIN pg_class c ON c.oid = l.relation AND c.relnamespace = 'postseal'::regnamespace
-WHERE p.database = current_database()
+# A transaction with an intent of this tenant holds its `intent_lock`, whatever has become of its login since.
+#
+# A prepared transaction also counts if it has written to our schema in another way. Its role proves nothing, because
+# PostgreSQL records only the last one. The `intent_lock` of any tenant does prove that `may_enqueue` checks its login.
+WRITING_TRANSACTIONS: LiteralString = """
+WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted), keys AS (
+    SELECT classid::bigint << 32 | objid::bigint FROM locks
+    WHERE locktype = 'advisory' AND objsubid = 1
+      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+)
+SELECT own.transactionid::text, CASE
+    WHEN p.gid IS NULL THEN format('session %%s of %%s', own.pid, pg_get_userbyid(a.usesysid))
+    ELSE format('the prepared transaction %%L of %%s', p.gid, p.owner)
+END
+FROM locks own
+LEFT JOIN pg_stat_activity a USING (pid)
+LEFT JOIN pg_prepared_xacts p ON p.transaction = own.transactionid AND p.database = current_database()
+WHERE own.locktype = 'transactionid' AND (
+    intent_lock(%(tenant)s, own.transactionid) IN (TABLE keys)
+    OR p.gid IS NOT NULL AND EXISTS (
+        SELECT FROM locks l JOIN pg_class c ON c.oid = l.relation AND c.relnamespace = 'postseal'::regnamespace
+        WHERE l.virtualtransaction = own.virtualtransaction AND l.mode <> 'AccessShareLock' AND (
+            c.relkind = 'r' AND c.relname <> 'intents'
+            OR NOT EXISTS (SELECT FROM tenants t WHERE intent_lock(t.tenant, p.transaction) IN (TABLE keys))
+        )
+    )
+)
 """
 
 
@@ -230,7 +235,7 @@ async def drain(source: Cell) -> str | None:
     """Wait for the open transactions, as CREATE INDEX CONCURRENTLY does. Describes one that outlasts DRAIN_S."""
     await source.query(TOUCH_LOGINS)  # A login may have been allowed just before the fence was committed.
     give_up_s, roles = time.monotonic() + DRAIN_S, [f"{source.prefix}_{part}" for part in Part]
-    for query in (OPEN_TRANSACTIONS, PREPARED_TRANSACTIONS):
+    for query in (OPEN_TRANSACTIONS, WRITING_TRANSACTIONS):
         older = {transaction for transaction, _ in await source.query(query, service_roles=roles)}
         while blockers := [
             description

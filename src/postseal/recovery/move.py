@@ -37,7 +37,6 @@ from postseal.recovery.fences import (
     END_SESSIONS,
     FENCE_CHANGED,
     FIND_TENANT,
-    FORGET_LOGINS,
     HAS_DATA,
     HOLDS,
     STILL_PAUSED,
@@ -115,7 +114,6 @@ class Move:
             await _check_logins(source, target)  # An operator may have added a login or a key before the pause.
             await self._check_keys()
             await source.query(END_SESSIONS)
-            await source.query(FORGET_LOGINS)
             await self._copy(move)
             self.on_step("verified")
             await wait_for_standbys(source, self.on_warning)

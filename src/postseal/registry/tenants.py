@@ -159,11 +159,7 @@ SELECT login, projects, CASE WHEN login = pg_get_userbyid(role) THEN 'valid' ELS
 FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login
 """
 FIND_LOGIN: LiteralString = "SELECT FROM enqueue_logins WHERE tenant = %(tenant)s AND login = %(login)s"
-DELETE_LOGIN: LiteralString = """
-WITH deleted AS (DELETE FROM enqueue_logins WHERE tenant = %(tenant)s AND login = %(login)s RETURNING tenant, role),
-     remembered AS (INSERT INTO former_logins SELECT * FROM deleted WHERE role IS NOT NULL ON CONFLICT DO NOTHING)
-SELECT FROM deleted
-"""
+DELETE_LOGIN: LiteralString = "DELETE FROM enqueue_logins WHERE tenant = %(tenant)s AND login = %(login)s"
 OTHER_TENANTS: LiteralString = """
 SELECT tenant FROM enqueue_logins WHERE login = %s AND login = pg_get_userbyid(role) AND tenant <> %s ORDER BY tenant
 """

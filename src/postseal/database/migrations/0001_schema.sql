@@ -18,7 +18,7 @@ CREATE TABLE schema_migrations (
     version     integer PRIMARY KEY,
     name        text NOT NULL,
     applied_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
-    -- The first row's secret authenticates the locks of recovery/cells.py. `postseal backup` omits this table.
+    -- The first row's secret authenticates advisory locks. `postseal backup` omits this table.
     lock_secret uuid NOT NULL DEFAULT gen_random_uuid()
 );
 GRANT SELECT (version, name, applied_at) ON schema_migrations
@@ -670,15 +670,6 @@ CREATE TABLE enqueue_logins (
 );
 GRANT SELECT, INSERT, DELETE ON enqueue_logins TO {prefix}_admin;
 
--- The roles of deleted or replaced rows of `enqueue_logins`. An open transaction of such a role may still have an intent
--- of the tenant. A move and a restore discard these rows, because the numbers mean other roles in another cluster.
-CREATE TABLE former_logins (
-    tenant text COLLATE "C" NOT NULL REFERENCES tenants,
-    role   oid NOT NULL,
-    PRIMARY KEY (tenant, role)
-);
-GRANT INSERT ON former_logins TO {prefix}_admin;
-
 -- An application inserts an intent in its own transaction, and the outbox relay turns it into a delivery with the same
 -- id. The relay reads in batches, so every value from the application is bounded (tenant and project by the policy).
 CREATE TABLE intents (
@@ -717,20 +708,42 @@ GRANT SELECT, UPDATE (due_at, tries, code, detail), DELETE ON intents TO {prefix
 GRANT SELECT (tenant, delivery, project, destination, idempotency_key, expires_at, created_at, number, due_at, tries,
     code, detail), DELETE ON intents TO {prefix}_admin;
 
+-- The key of the advisory lock that a transaction holds while it has an uncommitted intent of the tenant. The lock
+-- survives PREPARE TRANSACTION and a restart. The secret keeps other logins from forging or predicting the key.
+CREATE FUNCTION intent_lock(wanted_tenant text, wanted_transaction xid) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    subject bytea := convert_to(wanted_tenant || ' ' || wanted_transaction::text, 'UTF8');
+BEGIN
+    RETURN (
+        SELECT ('x' || encode(sha256(uuid_send(lock_secret) || subject), 'hex'))::bit(64)::bigint
+        FROM postseal.schema_migrations WHERE version = 1
+    );
+END $$;
+REVOKE ALL ON FUNCTION intent_lock FROM PUBLIC;
+
 -- An application reads nothing, and inserts only into its own projects.
 CREATE FUNCTION may_enqueue(wanted_tenant text, wanted_project text) RETURNS boolean
     LANGUAGE plpgsql SECURITY DEFINER SET search_path = postseal, pg_temp SET row_security = off
     -- A client that does not read its debug messages could stop the function while it holds the lock.
     SET client_min_messages = error AS $$
 BEGIN
-    PERFORM require_active(tenant) FROM enqueue_logins
+    PERFORM FROM enqueue_logins
     WHERE tenant = wanted_tenant AND login = session_user AND login = pg_get_userbyid(role)
       AND wanted_project = ANY (projects);
     IF NOT FOUND THEN
         RAISE insufficient_privilege
             USING MESSAGE = 'row-level security does not allow this login to insert intents for this project',
                   HINT = 'Check the tenant and the project, or run `postseal login allow`.';
-    ELSIF current_setting('transaction_isolation') = 'read committed' THEN
+    END IF;
+    -- A pause commits its fence and then looks for this lock. So the pause sees the lock, or we see the fence.
+    -- Another session can know the key only if this transaction has rolled back an intent to a savepoint.
+    IF pg_try_advisory_xact_lock_shared(intent_lock(wanted_tenant, pg_current_xact_id()::xid)) IS NOT TRUE THEN
+        RAISE serialization_failure
+            USING MESSAGE = 'another session holds the advisory lock for the intents of this transaction',
+                  HINT = 'Retry the transaction.';
+    END IF;
+    PERFORM require_active(wanted_tenant);
+    IF current_setting('transaction_isolation') = 'read committed' THEN
         RETURN true;
     END IF;
     -- The transaction's snapshot may show a deleted row, or hide a fence. Setting a fence updates the row, so in both
