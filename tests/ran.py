@@ -1,6 +1,7 @@
 """Runs a command in this process, and checks its exit code and output."""
 
 import json
+import signal
 from collections.abc import Callable
 from dataclasses import dataclass
 from io import BytesIO, TextIOWrapper
@@ -61,4 +62,6 @@ def run_here(*arguments: object) -> Ran:
             program.run(*program.find_command(list(map(str, arguments))))
         except SystemExit as error:
             code = error.code
+        except KeyboardInterrupt:
+            code = 128 + signal.SIGINT
     return Ran(code, files["stdout"].getvalue().decode(), files["stderr"].getvalue().decode())

@@ -567,6 +567,11 @@ finally:
 """
 
 
+def test_an_application_with_its_own_psycopg_gets_the_help_of_the_device():
+    command = [sys.executable, "-c", ALONE.replace('"psycopg", ', ""), "device", "--help"]
+    assert subprocess.check_output(command, text=True).startswith("usage: postseal device ")
+
+
 @pytest.mark.parametrize("words", [[], ["device", "--help"]], ids=" ".join)
 def test_only_device_commands_are_available_without_the_server_extra(words: list[str]):
     ran = subprocess.run([sys.executable, "-c", ALONE, *words], capture_output=True, text=True, check=False)

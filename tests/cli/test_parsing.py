@@ -2,7 +2,7 @@
 
 import pytest
 
-from postseal.cli.parsing import Parameter, Parser, between, command, flag
+from postseal.cli.parsing import Between, Parameter, Parser, command, flag
 from postseal.cli.program import NOUNS, VERBS, load_commands
 from ran import Cli
 
@@ -15,7 +15,7 @@ def parser() -> Parser:
         Parameter("names", "Names.", nargs="*"),
         Parameter("--reason --why", "A reason."),
         Parameter("--project", "Projects.", action="append"),
-        Parameter("--limit", "A limit.", type=between(1, 10)),
+        Parameter("--limit", "A limit.", type=Between(1, 10)),
         flag("--on", "Switch on.", default=None),
         Parameter("--off", "Switch off.", dest="on", action="store_false", default=None),
     )(print).build_parser()
@@ -48,6 +48,7 @@ def test_options_and_arguments_mix_and_may_start_with_a_hyphen(line: str, expect
         ("--on --off", "Use --on or --off, not both"),
         ("--on=no", "ignored explicit argument"),
         ("--reas a", "unknown option '--reas'. Did you mean --reason?"),
+        ("--pasword=secret", "unknown option '--pasword'."),
         *((f"--limit={text}", "must be a number from 1 to 10") for text in ("1.0", "1_0", "11", "", "٣", "9" * 5000)),
     ],
     ids=lambda text: text[:20],
@@ -64,6 +65,15 @@ def test_each_command_has_help(first: str):
     assert commands
     for each in commands:
         assert each.summary in " ".join(each.build_parser().format_help().split())
+
+
+def test_help_keeps_paragraphs_and_shows_ranges(cli: Cli):
+    assert "\n\ncredential revoke TENANT --all: " in cli("credential", "revoke", "--help").text
+    assert "Range: 1 to 64." in cli("serve", "--help").text
+
+
+def test_an_option_before_the_command_is_explained_without_its_value(cli: Cli):
+    assert "Name a command before --config.\n" in cli("--config=secret", "hold", "list").err
 
 
 def test_a_mistyped_command_gets_a_suggestion(cli: Cli):

@@ -84,7 +84,7 @@ def main() -> None:
     if (user := os.environ.pop("POSTSEAL_USER", None)) is not None:
         _switch_user(user)
     try:
-        with _reporting_output_errors():
+        with _exiting_without_traceback():
             _dispatch(sys.argv[1:])
     except SystemExit as error:
         if error.code:
@@ -96,10 +96,12 @@ def main() -> None:
 
 
 @contextmanager
-def _reporting_output_errors() -> Generator[None]:
-    """Exit without a traceback if the help or the version cannot be printed. Commands report their own errors."""
+def _exiting_without_traceback() -> Generator[None]:
+    """Exit after Ctrl-C, or if the help or the version cannot be printed. Commands report their own errors."""
     try:
         yield
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)
     except BrokenPipeError:
         sys.exit(1)
     except OSError as error:
@@ -110,7 +112,7 @@ def _reporting_output_errors() -> Generator[None]:
 
 def _dispatch(words: list[str]) -> None:
     match words:
-        case ["--version"]:
+        case ["--version", *_]:
             print(import_module("importlib.metadata").version("postseal"), flush=True)  # noqa: T201 - the text is ours
         case ["device", verb, *_] if verb in ON_DEVICE:
             with _loading():
@@ -195,7 +197,7 @@ def _switch_user(user: str) -> None:
 def _program(words: list[str]) -> None:
     """Run a server command, or explain how to install it."""
     named = list(takewhile(lambda word: not word.startswith("-"), words[:2]))
-    if named in ([], ["device"]) and not find_spec("psycopg"):
+    if not named and not find_spec("psycopg"):  # The list of server commands would load without the extra.
         import_module("postseal.cli.own_device").run(["--help"])
     try:
         with _loading():
@@ -204,6 +206,8 @@ def _program(words: list[str]) -> None:
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("postseal"):
             raise
+        if named == ["device"]:
+            import_module("postseal.cli.own_device").run(["--help"])
         sys.exit(f"postseal: {' '.join(named)} needs the server extra: run `pip install '.[server]'` in the repository")
     program.run(command, arguments)
 

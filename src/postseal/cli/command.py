@@ -17,12 +17,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from postseal import logs
 from postseal.cli.output import Record, print_json, print_record, say
-from postseal.cli.parsing import (
-    JSON,
-    Command,
-    Parameter,
-    command,
-)
+from postseal.cli.parsing import JSON, Command, Parameter, command
 from postseal.database.access import Access, open_access
 from postseal.database.data_dir import Home, home_of
 from postseal.database.pool import Database, Part, conninfo_for

@@ -73,7 +73,7 @@ class Client:
 @parsing.command(
     "demo",
     parsing.flag("--once", "Exit after the last step."),
-    parsing.Parameter("--port", "Port to listen on. Default: a free port.", type=parsing.between(0, 65_535), default=0),
+    parsing.Parameter("--port", "Port to listen on. Default: a free port.", type=parsing.Between(0, 65_535), default=0),
 )
 def demo(*, once: bool, port: int) -> None:
     """Start everything and send real signed envelopes."""

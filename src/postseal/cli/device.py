@@ -6,11 +6,7 @@ from pathlib import Path
 
 from postseal.cli.command import TENANT, Session, session_command
 from postseal.cli.output import describe_change, output_errors, record, say
-from postseal.cli.parsing import (
-    Parameter,
-    UsageError,
-    flag,
-)
+from postseal.cli.parsing import Parameter, UsageError, flag
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError, Reason, Refused, TenantFenced, Unavailable
 from postseal.private_files import write_private

@@ -5,15 +5,7 @@ import signal
 from pathlib import Path
 
 from postseal.cli.output import echo, fail, print_json
-from postseal.cli.parsing import (
-    Parameter,
-    UsageError,
-    between,
-    command,
-    flag,
-    parse_folder,
-    parse_text,
-)
+from postseal.cli.parsing import Between, Parameter, UsageError, command, flag, parse_folder, parse_text
 from postseal.delivery.push.secrets import Verifier
 from postseal.receiver import Echo, EnvelopeKeys, Result, fetch_key_set, listen
 from postseal.registry.kind_schemas import load_kinds
@@ -35,11 +27,11 @@ STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM}
     Parameter(
         "--host", "Address to listen on. Default: 127.0.0.1.", metavar="ADDRESS", type=parse_text, default="127.0.0.1"
     ),
-    Parameter("--port", "Port to listen on. Default: a free port.", type=between(0, 65_535), default=0),
+    Parameter("--port", "Port to listen on. Default: a free port.", type=Between(0, 65_535), default=0),
     Parameter("--audience", "Accept only this destination.", metavar="DESTINATION"),
     Parameter("--kinds", "Check custom kinds against these schemas.", metavar="FOLDER", type=parse_folder),
     Parameter(
-        "--fail-first", "Fail this many attempts of each delivery.", metavar="N", type=between(0, 100), default=0
+        "--fail-first", "Fail this many attempts of each delivery.", metavar="N", type=Between(0, 100), default=0
     ),
     flag("--json", "Print one JSON object per line.", dest="as_json"),
 )

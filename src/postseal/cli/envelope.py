@@ -8,13 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from postseal.cli.output import echo, print_json, print_record
-from postseal.cli.parsing import (
-    JSON,
-    Parameter,
-    between,
-    command,
-    flag,
-)
+from postseal.cli.parsing import JSON, Between, Parameter, command, flag
 from postseal.errors import AdminError, Reason
 from postseal.wire import ed25519
 from postseal.wire.envelope import MAX_INTEGER, canonical_json, parse_object, sign_payload, unwrap, wrap
@@ -26,7 +20,7 @@ from postseal.wire.payload import parse_payload
     Parameter("tenant", "The tenant."),
     Parameter("project", "The project."),
     Parameter("device", "The device; with --delivery, the destination."),
-    Parameter("sequence", "The stream's next sequence.", type=between(1, MAX_INTEGER)),
+    Parameter("sequence", "The stream's next sequence.", type=Between(1, MAX_INTEGER)),
     Parameter("--key", "The private key, PKCS#8 PEM.", metavar="FILE", type=Path, required=True),
     Parameter("--data", "The event's data; by default a heartbeat.", metavar="JSON"),
     Parameter("--event-id", "Default: random.", metavar="UUID"),

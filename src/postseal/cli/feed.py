@@ -12,13 +12,7 @@ import msgspec
 from postseal.cli.command import PROJECT, TENANT, Session, session_command
 from postseal.cli.operations import RemoteService, RemoteUnavailable
 from postseal.cli.output import TRY_AGAIN, database_errors, echo, fail, print_json, say, text
-from postseal.cli.parsing import (
-    Parameter,
-    UsageError,
-    between,
-    flag,
-    parse_text,
-)
+from postseal.cli.parsing import Between, Parameter, UsageError, flag, parse_text
 from postseal.database.pool import Connection, Database, Part
 from postseal.errors import REPEATED_PAGE, AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
@@ -42,9 +36,9 @@ GAPS = COLUMNS + "WHERE tenant = %s AND project = %s AND above <> '' AND NOT ret
     PROJECT,
     Parameter("--device", "Only this device.", type=parse_text),
     Parameter("--kind", "Only events of this kind.", type=parse_text),
-    Parameter("--after", "Start after this position.", metavar="POSITION", type=between(0, MAX_INTEGER), default=0),
+    Parameter("--after", "Start after this position.", metavar="POSITION", type=Between(0, MAX_INTEGER), default=0),
     Parameter("--check", "The `check` of the item at --after. It detects a restore.", default=""),
-    Parameter("--last", "Start N positions before the end.", metavar="N", type=between(0, MAX_INTEGER)),
+    Parameter("--last", "Start N positions before the end.", metavar="N", type=Between(0, MAX_INTEGER)),
     flag("--follow", "Keep printing new events until interrupted."),
     Parameter("--url --service-url", "Use this service, not the database."),
     Parameter("--credential-file", "A consumer's credential. Default: POSTSEAL_CREDENTIAL.", metavar="FILE", type=Path),

@@ -1,10 +1,7 @@
 """`postseal kind infer`, which runs its operation's code without a database."""
 
 from postseal.cli.output import echo
-from postseal.cli.parsing import (
-    Parameter,
-    command,
-)
+from postseal.cli.parsing import Parameter, command
 from postseal.errors import AdminError, Reason
 from postseal.registry.kinds import DEFAULT_KIND, Examples, format_schema
 from postseal.wire.envelope import parse_object

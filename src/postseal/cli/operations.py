@@ -31,13 +31,7 @@ from postseal.cli.output import (
     say,
     text,
 )
-from postseal.cli.parsing import (
-    Command,
-    Parameter,
-    UsageError,
-    between,
-    flag,
-)
+from postseal.cli.parsing import Between, Command, Parameter, UsageError, flag
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
 from postseal.errors import (
@@ -287,7 +281,7 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
         yield flag("--yes", "Do not ask for confirmation.")
     if any(usage.operation.progress for usage in usages):
         yield Parameter(
-            "--wait", "Wait for the result.", dest="wait_s", metavar="SECONDS", type=between(1, MAX_INTEGER)
+            "--wait", "Wait for the result.", dest="wait_s", metavar="SECONDS", type=Between(1, MAX_INTEGER)
         )
     if any(usage.operation.paths for usage in usages):
         if "url" in options:
@@ -308,7 +302,7 @@ def _describe(field: Field) -> tuple[str, dict[str, Any]]:
         case inspect.BoolType():
             return description, {"action": "store_true", "default": None}
         case inspect.IntType(ge=lowest, le=highest):
-            return description, named | {"type": between(lowest or 0, MAX_INTEGER if highest is None else highest)}
+            return description, named | {"type": Between(lowest or 0, MAX_INTEGER if highest is None else highest)}
         case inspect.LiteralType(values=values):
             return description, {"choices": values}
         case inspect.EnumType(cls=enum):

@@ -27,7 +27,7 @@ from typing import Any, NoReturn, TextIO, cast
 from postseal import tracing
 from postseal.cli import ON_DEVICE, exec_handler
 from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
-from postseal.cli.parsing import Parser, between
+from postseal.cli.parsing import Between, Parser
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.client import load_lazy_modules
 from postseal.device.enrolment import CodeRefused, enrol
@@ -120,7 +120,7 @@ def _parse_arguments(words: Sequence[str]) -> Namespace:
     args, extra = parser().parse_known_args(words)
     if extra:
         problem = f"unrecognized arguments: {' '.join(extra)}"
-        if meant := FOR_OPERATORS.get(args.command):
+        if (meant := FOR_OPERATORS.get(args.command)) and not extra[0].startswith("-"):
             problem += f". This command acts on this machine's device. An operator uses `postseal {meant}`."
         args.usage_error(problem)
     return args
@@ -231,13 +231,13 @@ def parser() -> ArgumentParser:
 
     option = add("sync", _sync)
     option("--follow", action="store_true", help="Keep sending until interrupted.")
-    option("--retry-for", metavar="S", type=between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
+    option("--retry-for", metavar="S", type=Between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
 
     option = add("receive", _receive)
     option("--exec", metavar="PROGRAM", help="Pass each command as JSON to a program's stdin. Exit code 65 rejects it.")
-    option("--timeout", metavar="S", type=between(1, 86_400), help="Kill the program after S seconds and retry.")
+    option("--timeout", metavar="S", type=Between(1, 86_400), help="Kill the program after S seconds and retry.")
     option("--follow", action="store_true", help="Keep receiving and sending until interrupted.")
-    option("--wait", metavar="S", type=between(0, MAX_WAIT_S), default=0, help="Seconds to wait for a command.")
+    option("--wait", metavar="S", type=Between(0, MAX_WAIT_S), default=0, help="Seconds to wait for a command.")
 
     add("status", _status)
     add("rotate-key", _rotate_key)
@@ -247,11 +247,11 @@ def parser() -> ArgumentParser:
 
 def _add_outbox_commands(add: Callable[..., Callable[..., object]]) -> None:
     add("outbox", None)
-    event_number = between(0, 2**63 - 1)
+    event_number = Between(0, 2**63 - 1)
     option = add("outbox list", _list, "List rejected events, or the events in another state.")
     option("--state", choices=["rejected", "pending", "acknowledged"], default="rejected", help="Default: rejected.")
     option("--after", metavar="NUMBER", type=event_number, default=0, help="Start after this event.")
-    option("--limit", metavar="N", type=between(1, 1_000), default=100, help="Page size. Default: 100.")
+    option("--limit", metavar="N", type=Between(1, 1_000), default=100, help="Page size. Default: 100.")
     option = add("outbox retry", _retry, "Queue rejected events again.")
     option(
         "numbers", metavar="NUMBER", type=event_number, nargs="+", help="From `outbox list`. It is not the sequence."

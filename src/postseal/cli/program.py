@@ -1,6 +1,5 @@
 """The tree of server commands."""
 
-import signal
 import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
@@ -62,21 +61,21 @@ SYNONYMS = {"enrol": "enroll", "delete": "remove", "remove": "delete"}
 
 
 def find_command(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
-    """Import the command that `words` name, and return it with the remaining words. Without one, list the commands."""
+    """Import the command that `words` name, and return it with the remaining words. Without one, exit."""
     first, second, *_ = *words, "", ""
     if first in VERBS:
         return load_commands(first)[first], words[1:]
     if first not in NOUNS:
         parser = Parser("postseal", description=DESCRIPTION)
-        parser.add_argument("--version", action="store_true", help="Print the version.")
-        _list_commands(parser, {"commands": VERBS | NOUNS}, first)
+        parser.add_argument("--version", action="store_true", help="Print the version.")  # `main` handles it.
+        _exit_with_commands(parser, {"commands": VERBS | NOUNS}, first)
     commands = load_commands(first)
     if not (found := commands.get(second) or commands.get(SYNONYMS.get(second, ""))):
         summaries = {name: each.summary for name, each in commands.items()}
         sections = {"commands": summaries}
         if first == "device":
             sections = {"commands for operators": summaries, "commands on the device": ON_DEVICE}
-        _list_commands(Parser(f"postseal {first}", description=NOUNS[first]), sections, second)
+        _exit_with_commands(Parser(f"postseal {first}", description=NOUNS[first]), sections, second)
     return found, words[2:]
 
 
@@ -93,7 +92,7 @@ def load_commands(first: str) -> dict[str, Command]:
     return {each.name.split()[-1]: each for each in commands if each.name.split()[0] == first}
 
 
-def _list_commands(parser: Parser, sections: Mapping[str, Mapping[str, str]], word: str) -> NoReturn:
+def _exit_with_commands(parser: Parser, sections: Mapping[str, Mapping[str, str]], word: str) -> NoReturn:
     """Print the help of a group of commands, or refuse the unknown command `word`."""
     parser.usage = "%(prog)s COMMAND ..."
     for title, commands in sections.items():
@@ -101,6 +100,8 @@ def _list_commands(parser: Parser, sections: Mapping[str, Mapping[str, str]], wo
         for name, summary in commands.items():
             section.add_argument(name, help=summary.replace("%", "%%"))
     if word not in ("", "-h", "--help"):
+        if word.startswith("-"):
+            parser.error(f"Name a command before {word.partition('=')[0]}.")
         parser.refuse_unknown("command", word, [name for commands in sections.values() for name in commands])
     parser.print_help(sys.stdout if word else sys.stderr)
     sys.exit(0 if word else 2)
@@ -127,5 +128,3 @@ def run(command: Command, words: Sequence[str]) -> None:
             command.function(**arguments)
     except UsageError as error:
         parser.error(str(error))
-    except KeyboardInterrupt:
-        sys.exit(128 + signal.SIGINT)

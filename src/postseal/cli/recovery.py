@@ -27,14 +27,7 @@ from postseal.cli.output import (
     say,
     text,
 )
-from postseal.cli.parsing import (
-    Parameter,
-    UsageError,
-    between,
-    flag,
-    parse_folder,
-    parse_location,
-)
+from postseal.cli.parsing import Between, Parameter, UsageError, flag, parse_folder, parse_location
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, limiting_wait
 from postseal.database.data_dir import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, reset_role_settings, restore_grants
@@ -172,7 +165,7 @@ def restore_database(session: Session, *, archive: Path, sha256: str | None, all
         type=parse_location,
         required=True,
     ),
-    Parameter("--older-than-days", "The minimum age.", metavar="DAYS", type=between(1, 36_500), required=True),
+    Parameter("--older-than-days", "The minimum age.", metavar="DAYS", type=Between(1, 36_500), required=True),
     Parameter("--tenant", "Only this tenant.", metavar="NAME"),
 )
 def archive_events(session: Session, *, to: str, older_than_days: int, tenant: str | None) -> None:
@@ -340,7 +333,7 @@ def _print_section(title: str, section: Record, columns: tuple[str, ...] = ()) -
     flag("--new-passwords", "Replace the passwords of the service's roles, and reset their settings."),
     flag("--new-deployment-key", "Replace a lost deployment key. Push destinations then need new secrets."),
     flag("--advance-ids", "Advance the id sequences that `verify` reports as numbers_behind."),
-    Parameter("--cell", "Number a new cell, so that tenants can move to it.", metavar="NUMBER", type=between(0, 4095)),
+    Parameter("--cell", "Number a new cell, so that tenants can move to it.", metavar="NUMBER", type=Between(0, 4095)),
 )
 def migrate(
     session: Session, *, plan: bool, new_passwords: bool, new_deployment_key: bool, advance_ids: bool, cell: int | None

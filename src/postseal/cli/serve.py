@@ -30,13 +30,7 @@ from postseal.cli.output import (
     record,
     say,
 )
-from postseal.cli.parsing import (
-    Parameter,
-    UsageError,
-    between,
-    flag,
-    parse_text,
-)
+from postseal.cli.parsing import Between, Parameter, UsageError, flag, parse_text
 from postseal.database.access import Access
 from postseal.database.data_dir import home_of
 from postseal.database.pool import Database, Part
@@ -67,9 +61,9 @@ _log = structlog.get_logger()
 @session_command(
     "serve",
     Parameter("--host", "Address to listen on.", metavar="ADDRESS", type=parse_text),
-    Parameter("--port", "Port to listen on; 0 takes a free one.", type=between(0, MAX_PORT)),
+    Parameter("--port", "Port to listen on; 0 takes a free one.", type=Between(0, MAX_PORT)),
     Parameter(
-        "--processes", "Number of server processes. Default: 1.", metavar="N", type=between(1, MAX_PROCESSES), default=1
+        "--processes", "Number of server processes. Default: 1.", metavar="N", type=Between(1, MAX_PROCESSES), default=1
     ),
     Parameter("--nats", "Also receive and deliver through NATS.", metavar="URL"),
     flag("--no-worker", "Do not deliver; run `postseal worker`."),

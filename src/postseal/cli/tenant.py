@@ -11,11 +11,7 @@ import psycopg
 
 from postseal.cli.command import TENANT, Session, describe_database, session_command
 from postseal.cli.output import TRY_AGAIN, confirm, database_errors, output_errors, say
-from postseal.cli.parsing import (
-    Parameter,
-    UsageError,
-    flag,
-)
+from postseal.cli.parsing import Parameter, UsageError, flag
 from postseal.database.access import Access
 from postseal.database.data_dir import Home, home_of
 from postseal.database.embedded import find_libpq_variables
