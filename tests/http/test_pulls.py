@@ -32,7 +32,7 @@ from postseal.delivery.pull import PullQueue
 from postseal.delivery.queue import Lease
 from postseal.delivery.waiting import MAX_WAITING_PER_DEVICE
 from postseal.http import app
-from postseal.http.server import Guard, _find_in_largest_group
+from postseal.http.server import Guard
 from postseal.registry import authentication
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
@@ -324,22 +324,30 @@ def test_a_wait_for_a_command_is_cheap_unless_its_caller_leaves_during_a_query(
     assert charges == charged
 
 
-def test_among_equal_callers_a_full_process_closes_a_waiting_claim(
-    access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("sending", [3, 4])
+def test_a_full_process_closes_a_waiting_claim_unless_a_caller_exceeds_its_share(
+    access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch, sending: int
 ) -> None:
-    """Regression: the newest connection was closed, which was usually a sender's."""
+    """Regression: a sender with two connections was the largest caller, and lost one. The share is three here."""
+    monkeypatch.setattr("postseal.http.server._max_connections", lambda _: 6)
+    monkeypatch.setattr("postseal.http.server.SHARES", 2)
+    monkeypatch.setattr("postseal.http.server.EVICTABLE_S", 600.0)
     guards, create = list[Guard](), Guard.__init__
     monkeypatch.setattr(Guard, "__init__", lambda self, *args, **kw: guards.append(self) or create(self, *args, **kw))
-    with signing_site(access, folder) as site, site.client() as answered, site.client() as waiting:
-        publisher = new_publisher(site, folder)
-        assert answered.ask(new_puller(publisher).request(CLAIM, {})).status == 200
-        [guard] = guards
+    with signing_site(access, folder) as small, ExitStack() as stack:
+        publisher, [guard] = new_publisher(small, folder), guards
+        pullers = [new_puller(publisher, f"device-{number}") for number in range(6 - sending)]
+        until(lambda: not guard.connections)
+        clients = [stack.enter_context(small.client()) for _ in range(6)]
+        assert clients[0].ask(pullers[0].request(CLAIM, {})).status == 200
         assert not guard.claiming
-        [other] = [each for each in guard.connections.copy() if each.tenant and not each.is_closing()]
-        waiting.send(new_puller(publisher, "device-02").request(CLAIM, {"wait": 30}))
-        until(lambda: bool(guard.claiming))
-        [claim] = guard.claiming
-        assert _find_in_largest_group({other: 1, claim: 1}) is claim
+        for puller, client in zip(pullers, clients, strict=False):
+            client.send(puller.request(CLAIM, {"wait": 30}))
+        until(lambda: len(guard.claiming) == len(pullers))
+        show = request("GET", f"{DELIVERIES}/{uuid4()}", credential=publisher.sender)
+        assert [client.ask(show).status for client in clients[-sending:]] == [404] * sending
+        assert small.ask(request("GET", "/healthz")).status == 200
+        assert len(guard.claiming) == len(pullers) - (sending <= 3)
 
 
 def test_a_waiting_claim_leases_nothing_after_a_newer_claim_in_any_process(puller: Puller) -> None:

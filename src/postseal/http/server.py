@@ -68,7 +68,7 @@ MIN_READ_AHEAD_BYTES = 16 * 1024  # Must exceed 2 * MAX_CHUNKS: the CRLF after e
 MAX_UNREAD = 128  # Connections per process with an unread response.
 MAX_UNREAD_BYTES = 128 * 1024 * 1024  # The size of their responses. A single response may be larger.
 MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
-SHARES = 16  # A peer, a tenant or all anonymous clients may keep 1/SHARES of the connections of a full process.
+SHARES = 16  # A peer, a tenant, a caller or all anonymous clients may keep 1/SHARES of a full process's connections.
 SAMPLED_CONNECTIONS = 32  # Enough to find a caller that has a large part of a peer's or a tenant's connections.
 WRITE_BUFFER_BYTES = 16 * 1024
 WRITE_PART_BYTES = 64 * 1024
@@ -248,24 +248,28 @@ class _Owners:
         return next(iter(most if len(most) * SHARES > len(self._owners) else self._owners))
 
     def find_over_share(self, owner: str) -> Connection | None:
-        """Return a connection of the largest owner, if it exceeds its share and has over twice as many as `owner`."""
+        """Return a connection of the largest owner, if it exceeds its share and has over twice as many as `owner`.
+
+        Prefer a claim, because its device loses no command and claims again. But a caller that exceeds a share by
+        itself loses its own connection. Otherwise it could displace all the devices of its tenant.
+        """
         most = max(self._connections.values(), key=len)
-        is_over = len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1))
-        stride = 1 + len(most) // SAMPLED_CONNECTIONS
-        # The candidates are a sample, newest first.
-        return _find_in_largest_group(dict.fromkeys(list(most)[::-stride], 1)) if is_over else None
+        if len(most) <= max(self._share, 2 * (len(self._connections.get(owner, ())) + 1)):
+            return None
+        sample = list(most)[:: -1 - len(most) // SAMPLED_CONNECTIONS]  # newest first
+        found = _find_in_largest_group(dict.fromkeys(sample, 1))
+        if found.is_claiming or [each.groups[1] for each in most].count(found.groups[1]) > self._share:
+            return found
+        return next((each for each in most if each.tenant == found.tenant and each.is_claiming), found)
 
 
 def _find_in_largest_group(amounts: Mapping[Connection, int]) -> Connection:
-    """Find the tenant with the largest total, then its largest caller and peer. Return their first connection.
-
-    Among equals, prefer a claim. Its device loses no command, and claims again.
-    """
+    """Find the tenant with the largest total, then its largest caller and peer. Return their first connection."""
     used = Counter[tuple[str | None, ...]]()
     for connection, amount in amounts.items():
         for name in connection.groups:
             used[name] += amount
-    return max(amounts, key=lambda each: ([used[name] for name in each.groups], each.is_claiming))
+    return max(amounts, key=lambda each: [used[name] for name in each.groups])
 
 
 class Guard:
