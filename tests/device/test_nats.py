@@ -42,6 +42,7 @@ from postseal.device.network.connection import Connection, LoginRefused
 from postseal.errors import AdminError, StartupError
 from postseal.http import nats as inbound
 from postseal.http.app import App
+from postseal.http.responses import Response
 from postseal.registry.operation import Operator
 from postseal.service import compose
 from postseal.service.worker import running_worker
@@ -219,6 +220,21 @@ async def test_only_a_few_batches_of_a_flood_run_at_once(
         await client.publish(ACME, message)
     assert await ask(client, key, quiet.token.reveal(), quiet.envelope(1)) == ["accepted"]
     assert len(started) == inbound.RUNNING_BATCHES
+
+
+@pytest.mark.parametrize(("status", "lines"), [(503, [503]), (200, [503, 503]), (200, [201, 503])])
+async def test_a_wait_for_the_share_blames_the_tenant_only_if_the_database_works(
+    monkeypatch: pytest.MonkeyPatch, key: ServiceKey, status: int, lines: list[int]
+):
+    monkeypatch.setattr(inbound, "POOL_WAIT_S", 0.01)
+    monkeypatch.setattr(inbound, "RUNNING_BATCHES", 1)
+    response = Response(status, (), b"\n".join(b'{"status":%d}' % line for line in lines))
+    app = Mock(respond=AsyncMock(return_value=response))
+    consumer = inbound.NatsConsumer(app, Mock(recall_tenant=str), "", key)
+    async with consumer._running.permit("acme"):
+        batches = (consumer._respond_within_share(Mock(credential=tenant), 1) for tenant in ("acme", "globex"))
+        assert await asyncio.gather(*batches) == [app.refuse.return_value, response]
+    assert app.refuse.call_args.args[1].is_excess == (201 in lines)
 
 
 async def test_a_flood_waits_for_the_consumer_to_catch_up(

@@ -163,8 +163,7 @@ class NatsConsumer:
             await self._drop(message, Reason.REQUEST_INVALID)
             return
         reply = await self._post(authorization, body)
-        statuses = [line["status"] for line in msgspec.json.Decoder().decode_lines(reply.body)]
-        is_decided = HTTPStatus.SERVICE_UNAVAILABLE not in statuses
+        is_decided = HTTPStatus.SERVICE_UNAVAILABLE not in _read_statuses(reply.body)
         await client.publish(reply_subject, exchange.encrypt_reply(reply))
         await (message.ack() if is_decided else message.term())  # The device retries.
 
@@ -182,6 +181,7 @@ class NatsConsumer:
 
     async def _respond_within_share(self, request: Request, size_bytes: int) -> Response:
         authenticator, credential = self._authenticator, request.credential
+        response = None
         try:
             # Batches without a known tenant share one memory limit, which invalid credentials can fill while they wait
             # for the peer's rate limit. So find the tenant of a new credential first.
@@ -194,9 +194,12 @@ class NatsConsumer:
                     # A flooding tenant waits until the backlog is read, because other tenants' batches may be in it.
                     if tenant and self._used_bytes[tenant] > RUNNING_BATCHES * size_bytes:
                         await wait_until_set(self._caught_up, POOL_WAIT_S)
-                    return await self._app.respond(request)
+                    response = await self._app.respond(request)
+                    if _read_statuses(response.body) == {HTTPStatus.SERVICE_UNAVAILABLE}:
+                        raise Unavailable  # Otherwise `permit` takes the batch as proof that the database works.
+                    return response
         except Unavailable as error:
-            return self._app.refuse(request, error)
+            return response or self._app.refuse(request, error)
 
     @contextmanager
     def _reserve(self, tenant: str | None, size_bytes: int) -> Generator[None]:
@@ -219,6 +222,11 @@ class NatsConsumer:
         self._handlers.discard(handler)
         if not handler.cancelled() and isinstance(error := handler.exception(), Exception):
             log_error("nats_message_failed", error)
+
+
+def _read_statuses(body: bytes | str) -> set[int]:
+    """Return the statuses of a batch's verdicts, or of a problem document."""
+    return {line["status"] for line in msgspec.json.Decoder().decode_lines(body)}
 
 
 async def ensure_consumer(client: Client) -> None:
