@@ -8,8 +8,9 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -17,7 +18,7 @@ from hostile import answer, between, forward, listening, read_request
 from plane import PROJECT, NewThreads, Plane, beat, run_program, send
 
 from fleet import issue
-from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable
+from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable, pacing
 from postseal.consumer import feed as feed_module
 from postseal.device import Device
 from postseal.device.interrupts import Latch
@@ -197,7 +198,6 @@ def test_a_claim_that_arrives_after_its_retry_does_not_fence_the_reader(plane: P
 def test_cancelling_an_async_call_aborts_a_long_poll_but_no_write(
     new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_long_poll: bool
 ):
-    monkeypatch.setattr("postseal.consumer.commands.STARTING_S", 3_600)
     monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600)
     held: list[socket.socket] = []
 
@@ -231,8 +231,8 @@ def test_a_burst_of_async_calls_starts_gradually(
     new_threads: NewThreads, monkeypatch: pytest.MonkeyPatch, starting_s: float, started: int
 ):
     monkeypatch.setattr("postseal.device.network.http.RESPONSE_TIMEOUT_S", 3_600)
-    monkeypatch.setattr("postseal.consumer.commands.MAX_STARTING", 2)
-    monkeypatch.setattr("postseal.consumer.commands.STARTING_S", starting_s)
+    monkeypatch.setattr("postseal.consumer.pacing.MAX_STARTING", 2)
+    monkeypatch.setattr("postseal.consumer.pacing.STARTING_S", starting_s)
     requests = list[bytes]()
 
     async def send_burst(port: int) -> None:
@@ -245,6 +245,59 @@ def test_a_burst_of_async_calls_starts_gradually(
 
     with listening(lambda connection: requests.append(read_request(connection))) as port:
         asyncio.run(send_burst(port))
+
+
+@pytest.mark.parametrize("client", [Commands, AsyncCommands])
+def test_a_burst_starts_with_cancellations_and_then_the_oldest_call(
+    monkeypatch: pytest.MonkeyPatch, client: type[Commands | AsyncCommands]
+):
+    """Regression: threads were not paced, and asyncio calls started in the order of their requests."""
+    monkeypatch.setattr("postseal.consumer.pacing.MAX_STARTING", 1)
+    monkeypatch.setattr("postseal.consumer.pacing.STARTING_S", 3_600)
+    requests, responses = list[str](), threading.Semaphore(0)
+    commands = client("http://127.0.0.1:1", "credential", PROJECT)
+    waiting = (commands if isinstance(commands, Commands) else commands.blocking)._pacer._waiting
+
+    def respond(_self: object, method: str, path: str, *_: object, **__: object) -> Mock:
+        requests.append("cancel" if path.endswith("/cancel") else method)
+        assert responses.acquire(timeout=WAIT_LIMIT_S)
+        return Mock(command="0" * 32, state="succeeded", code=None)
+
+    def start(method: Callable[..., Any], *arguments: str) -> asyncio.Future[Any]:
+        return asyncio.create_task(asyncio.to_thread(method, *arguments) if client is Commands else method(*arguments))
+
+    async def run() -> None:
+        calls = [start(commands.call, "sensor", "a")]
+        await until_async(lambda: bool(requests))
+        calls += [start(commands.send, "sensor", "a") for _ in range(2)]
+        await until_async(lambda: len(waiting) == 2)
+        calls.append(start(commands.cancel, "0" * 32))
+        await until_async(lambda: len(waiting) == 3)
+        responses.release()
+        await until_async(lambda: len(requests) == 2 and len(waiting) == 3)
+        responses.release(4)
+        await asyncio.gather(*calls)
+
+    monkeypatch.setattr("postseal.consumer.transport.Transport.call", respond)
+    asyncio.run(run())
+    assert requests == ["POST", "cancel", "GET", "POST", "POST"]
+
+
+@pytest.mark.parametrize("is_long_poll", [True, False])
+def test_only_long_polls_and_an_outage_shorten_a_turn(monkeypatch: pytest.MonkeyPatch, is_long_poll: bool):
+    """A slow service must hold the burst back. Otherwise a cancellation waits behind the burst in the service."""
+    monkeypatch.setattr(pacing, "MAX_STARTING", 1)
+    monkeypatch.setattr(pacing, "time", clock := Mock())
+    monkeypatch.setattr(pacing, "threading", Mock())
+    pacer, wake, started = pacing.Pacer(), Mock(), list[int]()
+    clock.monotonic.return_value = 0.0
+    with ExitStack() as hanging:
+        for _ in range(5):
+            hanging.enter_context(pacer._queued(wake, is_long_poll=is_long_poll))
+        for clock.monotonic.return_value in (0.5, 1.0, 1.5):
+            pacer._admit()
+            started.append(wake.call_count)
+    assert started == ([2, 3, 4] if is_long_poll else [1, 2, 3])
 
 
 def test_both_command_clients_have_the_same_methods():

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial, wraps
 from typing import Any, Concatenate, Final, Self, SupportsFloat, TypedDict, Unpack
 from uuid import UUID, uuid4
@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 from msgspec import Raw, Struct, to_builtins
 from msgspec.json import encode
 
+from postseal.consumer.pacing import Pacer, ranked
 from postseal.consumer.transport import Transport, cancellation, log
 from postseal.device.interrupts import Latch
 from postseal.device.network.connection import TlsCache
@@ -38,9 +39,6 @@ PAGE_ITEMS: Final = 100
 MIN_POLL_S: Final = 1.0  # A busy service ends long polls immediately.
 MAX_POLL_S: Final = 4.0
 MAX_POLLS_PER_S: Final = 150  # For a client's repeated polls of commands. A credential may make 400 calls per second.
-MAX_STARTING: Final = 32
-"""How many asyncio calls may start a request at once. A thousand busy threads would starve each other."""
-STARTING_S: Final = 0.1  # A request that takes longer is waiting for the service, and no longer counts as starting.
 
 Data = Mapping[str, Any] | None
 # The transport of each running long poll, by the event that cancels its asyncio call. A cancellation closes it.
@@ -199,6 +197,7 @@ class _Wait:
 class Commands:
     """Sends commands with a sender's credential. Threads and forked children may share it.
 
+    The requests of a burst start gradually: cancellations first, then those of the oldest call.
     All methods raise Refused if a retry cannot help or the device's queue is full (`destination_full`).
     They raise Unavailable after retrying for `retry_for_s` seconds.
     That time begins at the first failure, so a request that hangs is retried. Each attempt can hang for 30 seconds.
@@ -229,6 +228,7 @@ class Commands:
         self._transports = [self._connect()]
         self._idle = list(self._transports)
         self._closed = Latch()
+        self._pacer = Pacer()
         self._slots = _PollSlots()
 
     def __enter__(self) -> Self:
@@ -251,9 +251,10 @@ class Commands:
         `wait_s` begins once the command is stored. Before that, `retry_for_s` limits the retries.
         """
         key = _prepare_call(wait_s, options)
-        command = self.send(device, kind, data, **options)
-        with _advising_on_stored(command, key):
-            return self.result(command, wait_s=wait_s)
+        with ranked():
+            command = self.send(device, kind, data, **options)
+            with _advising_on_stored(command, key):
+                return self.result(command, wait_s=wait_s)
 
     def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
         """Store a command durably on the service, and return its id.
@@ -289,7 +290,7 @@ class Commands:
 
     def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
         """Return a command's status once it is done, or after `wait_s` seconds."""
-        with _Wait(command, wait_s, self._slots) as wait:
+        with ranked(), _Wait(command, wait_s, self._slots) as wait:
             while not wait.ends_with(status := self._poll(wait)):
                 self._closed.wait(wait.next_pause_s())
         return status
@@ -334,11 +335,13 @@ class Commands:
         A cancelled, expired or replaced command keeps its state. The command that replaced it is not cancelled.
         Raises Refused (`conflict`) if the device holds the lease or has handled the command, or if the command is dead.
         """
-        return self._request("POST", f"{_path_of(command)}/cancel", CommandStatus)
+        with ranked(is_urgent=True):
+            return self._request("POST", f"{_path_of(command)}/cancel", CommandStatus)
 
     def cancel_all(self, broadcast: Broadcast) -> None:
         """Cancel a broadcast for all devices that have not handled it. A command in flight may still run."""
-        self._request("POST", f"{_path_of_broadcast(broadcast)}/cancel", Struct)
+        with ranked(is_urgent=True):
+            self._request("POST", f"{_path_of_broadcast(broadcast)}/cancel", Struct)
 
     def _post[T](
         self,
@@ -388,23 +391,26 @@ class Commands:
 
     def _request[T](self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
         """Use an idle connection, so that a long poll does not delay other threads."""
-        # There is no lock, because a forked child could inherit it in the locked state.
-        try:
-            transport = self._idle.pop()
-        except IndexError:
-            self._transports.append(transport := self._connect())
-        if self._closed.is_set():  # `close` may have missed a new connection.
-            transport.close()
-        if cancelled := cancellation.get() if arguments.get("wait_s") else None:
-            _long_polls[cancelled] = transport
-        try:
-            return transport.call(method, path, schema, **arguments)
-        finally:
-            # Only one thread can pop the entry, so a cancellation never closes a connection that a write has reused.
-            if cancelled and not _long_polls.pop(cancelled, None):
-                self._transports.remove(transport)
-            else:
-                self._idle.append(transport)
+        is_long_poll = bool(arguments.get("wait_s"))
+        # An asyncio call has waited for its turn before it started this thread.
+        with nullcontext() if cancellation.get() else self._pacer.turn(is_long_poll=is_long_poll):
+            # There is no lock, because a forked child could inherit it in the locked state.
+            try:
+                transport = self._idle.pop()
+            except IndexError:
+                self._transports.append(transport := self._connect())
+            if self._closed.is_set():  # `close` may have missed a new connection.
+                transport.close()
+            if cancelled := cancellation.get() if is_long_poll else None:
+                _long_polls[cancelled] = transport
+            try:
+                return transport.call(method, path, schema, **arguments)
+            finally:
+                # Only one thread can pop the entry, so a cancellation never closes a connection that a write reuses.
+                if cancelled and not _long_polls.pop(cancelled, None):
+                    self._transports.remove(transport)
+                else:
+                    self._idle.append(transport)
 
 
 def _prepare_call(wait_s: float, options: CommandOptions) -> str:
@@ -463,7 +469,7 @@ def _encode(document: object) -> bytes:
 
 
 def _in_thread[**P, T](
-    method: Callable[Concatenate[Commands, P], T],
+    method: Callable[Concatenate[Commands, P], T], *, is_urgent: bool = False, is_long_poll: bool = False
 ) -> Callable[Concatenate[AsyncCommands, P], Coroutine[Any, Any, T]]:
     @wraps(method)
     async def run(self: AsyncCommands, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -473,16 +479,11 @@ def _in_thread[**P, T](
             cancellation.set(cancelled)
             return method(self.blocking, *args, **kwargs)
 
-        starting = self._starting  # pyright: ignore[reportPrivateUsage] - this function becomes a method
+        pacer = self.blocking._pacer  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
         try:
-            async with starting.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(MAX_STARTING)):
-                running = run_in_thread(work)
-                try:
-                    await asyncio.wait([running], timeout=STARTING_S)
-                except asyncio.CancelledError:
-                    running.cancel()  # Otherwise asyncio would log the thread's error as never retrieved.
-                    raise
-            return await running
+            with ranked(is_urgent=is_urgent):
+                async with pacer.async_turn(is_long_poll=is_long_poll):
+                    return await run_in_thread(work)
         finally:
             cancelled.set()
             if transport := _long_polls.pop(cancelled, None):
@@ -497,7 +498,6 @@ def _in_thread[**P, T](
 class AsyncCommands:
     """`Commands` for asyncio. Each open request uses a thread. `results` keeps its thread between polls.
 
-    The requests of a burst start gradually.
     Cancelling a call aborts its long poll, but lets any other request finish. That does not cancel its command.
     """
 
@@ -508,7 +508,6 @@ class AsyncCommands:
         self.blocking = Commands(url, credential, project, retry_for_s=retry_for_s, allow_http=allow_http)
         self._slots = _PollSlots()
         # Each event loop needs its own. The running calls keep an entry alive.
-        self._starting = WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore]()
         self._closed = WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Event]()
 
     async def __aenter__(self) -> Self:
@@ -530,9 +529,10 @@ class AsyncCommands:
     ) -> dict[str, Any] | None:
         """Send a command and return the value of the device's handler. See `Commands.call`."""
         key = _prepare_call(wait_s, options)
-        command = await self.send(device, kind, data, **options)
-        with _advising_on_stored(command, key):
-            return await self.result(command, wait_s=wait_s)
+        with ranked():
+            command = await self.send(device, kind, data, **options)
+            with _advising_on_stored(command, key):
+                return await self.result(command, wait_s=wait_s)
 
     async def result(self, command: str, *, wait_s: float = 30.0) -> dict[str, Any] | None:
         """Wait up to `wait_s` seconds, and return the value of the device's handler. See `Commands.result`."""
@@ -541,17 +541,17 @@ class AsyncCommands:
     async def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
         """Return a command's status once it is done, or after `wait_s` seconds."""
         closed = self._closed.setdefault(asyncio.get_running_loop(), asyncio.Event())
-        with _Wait(command, wait_s, self._slots) as wait:
+        with ranked(), _Wait(command, wait_s, self._slots) as wait:
             while not wait.ends_with(status := await self._poll(wait)):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(wait.next_pause_s()):
                         await closed.wait()
         return status
 
-    _poll = _in_thread(Commands._poll)  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
+    _poll = _in_thread(Commands._poll, is_long_poll=True)  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
     send = _in_thread(Commands.send)
     send_many = _in_thread(Commands.send_many)
     send_all = _in_thread(Commands.send_all)
-    results = _in_thread(Commands.results)
-    cancel = _in_thread(Commands.cancel)
-    cancel_all = _in_thread(Commands.cancel_all)
+    results = _in_thread(Commands.results, is_long_poll=True)
+    cancel = _in_thread(Commands.cancel, is_urgent=True)
+    cancel_all = _in_thread(Commands.cancel_all, is_urgent=True)
