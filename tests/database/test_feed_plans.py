@@ -89,7 +89,8 @@ def test_finding_due_webhooks_takes_linear_work(access: Access, analysed: str):
 
     async def count_rows_read() -> int:
         async with await connect(access.of(Part.DELIVERY), prepare=True) as connection:
-            [[count]] = await read_rows(connection, pusher._FIND_DUE(per_tenant=arrays.int8(1)), Statement(ROWS_READ)())
+            find = pusher._FIND_DUE(per_tenant=arrays.int8(1), rows=arrays.int8(1))
+            [[count]] = await read_rows(connection, find, Statement(ROWS_READ)())
             return count
 
     assert 500 <= asyncio.run(count_rows_read()) <= 3 * 500

@@ -44,6 +44,8 @@ MAX_IN_FLIGHT: Final = 1024
 """Includes pushes that wait for a response. A tenant can start a push only while it uses fewer than remain free."""
 MAX_BATCHES: Final = 128
 """Maximum full batches in memory. To enforce this, a large batch counts as several pushes in flight."""
+SCAN_ROWS: Final = 64
+"""A scan returns up to this many webhooks even of a single tenant. They start as room becomes free."""
 MAX_SKIPPED: Final = 1_000
 """The most webhooks that a process leaves to other processes after a local fault."""
 RELEASE_TIMEOUT_S: Final = 1.0
@@ -136,24 +138,35 @@ class Pusher:
     async def _schedule(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
             self._wake.clear()
-            began_s = time.monotonic()
+            began_s, unstarted = time.monotonic(), list[DueWebhook]()
             with logging_errors("webhooks_not_read"):
                 find = partial(find_due, extra=len(self._skip_until_s))  # Skipped webhooks must not hide others.
                 due = self._skip_after_fault(await self._database.exchange(find, tenant=None))
-                for webhook in choose(due, self._running.values(), self._waiting, self._limit):
-                    task = asyncio.create_task(self._drain(webhook, stop))
-                    self._running[task] = webhook
-                    task.add_done_callback(self._running.pop)
-                    task.add_done_callback(lambda _: self._wake.set())
-                started = {each.stream for each in self._running.values()}
-                # A scan returns only a few webhooks of each tenant and state, so a full page may hide more.
+                unstarted = self._start(due, stop)[:SCAN_ROWS]
+                # A scan may return only a few webhooks of each tenant and state, so a full page may hide more.
                 has_full_page = max(Counter((d.tenant, d.state) for d in due).values(), default=0) >= MAX_TENANT_PUSHES
-                self._has_unstarted = has_full_page or any(each.stream not in started for each in due)
-            # Each finished push sets `_wake`, and a scan reads all webhooks. The pause after a cheap scan is short,
-            # because a scan starts only a few pushes per tenant.
+                self._has_unstarted = has_full_page or bool(unstarted)
+            # Each finished push sets `_wake`, but a scan reads all webhooks. So pause, and start from the last scan.
             pause_s = min(4 * (time.monotonic() - began_s), MIN_SCAN_GAP_S)
-            await asyncio.sleep(pause_s)
-            await wait_until_set(self._wake, max(0.0, self._settings.poll_s - pause_s))
+            scan_at_s, was_woken = time.monotonic() + pause_s, False
+            while unstarted and time.monotonic() < scan_at_s:
+                if not await wait_until_set(self._wake, scan_at_s - time.monotonic()):
+                    break
+                self._wake.clear()
+                unstarted, was_woken = self._start(unstarted, stop), True
+            await asyncio.sleep(scan_at_s - time.monotonic())
+            if not was_woken:
+                await wait_until_set(self._wake, max(0.0, self._settings.poll_s - pause_s))
+
+    def _start(self, due: list[DueWebhook], stop: asyncio.Event) -> list[DueWebhook]:
+        """Start the webhooks that have room, and return those that are not running."""
+        for webhook in choose(due, self._running.values(), self._waiting, self._limit):
+            task = asyncio.create_task(self._drain(webhook, stop))
+            self._running[task] = webhook
+            task.add_done_callback(self._running.pop)
+            task.add_done_callback(lambda _: self._wake.set())
+        running = {each.stream for each in self._running.values()}
+        return [each for each in due if each.stream not in running]
 
     def _skip_after_fault(self, due: list[DueWebhook]) -> list[DueWebhook]:
         """Leave a webhook to the other processes after a local fault, until it has stayed due for two polls."""
@@ -355,8 +368,7 @@ CROSS JOIN LATERAL (
 """
 # The subqueries force one index probe per webhook. With joins, missing statistics can make the plan quadratic.
 FIND_DUE: LiteralString = """
-SELECT tenant, stream, state
-FROM (
+WITH ranked AS (
     SELECT tenant, w.stream, state, w.claimed_at, is_due,
            max(w.claimed_at) OVER (PARTITION BY tenant, state) AS tenant_claimed_at,
            row_number() OVER (PARTITION BY tenant, state, is_due ORDER BY w.claimed_at) AS ordinal
@@ -371,19 +383,22 @@ FROM (
                CASE WHEN w.failing_since IS NULL THEN CASE WHEN w.slowness > 0 THEN 'slow' ELSE 'healthy' END
                     WHEN w.slowness > 0 THEN 'hanging' ELSE 'failing' END
     ) AS d (is_due, state)
-) AS ranked
-WHERE is_due AND ordinal <= %(per_tenant)s::bigint AND tenant NOT IN (SELECT tenant FROM fences)
-ORDER BY ordinal, tenant_claimed_at, claimed_at
+), due AS (
+    SELECT tenant, stream, state, ordinal, row_number() OVER (ORDER BY ordinal, tenant_claimed_at, claimed_at) AS place
+    FROM ranked WHERE is_due AND tenant NOT IN (SELECT tenant FROM fences)
+)
+SELECT tenant, stream, state FROM due WHERE ordinal <= %(per_tenant)s::bigint OR place <= %(rows)s::bigint
+ORDER BY place
 """.replace("{is_due}", IS_DUE)
 _FIND_DUE = Statement(FIND_DUE)
 
 
 async def find_due(connection: Connection, extra: int = 0) -> list[DueWebhook]:
-    """Return up to MAX_TENANT_PUSHES + `extra` due webhooks of each tenant and state.
+    """Return up to MAX_TENANT_PUSHES + `extra` due webhooks of each tenant and state, and more to fill SCAN_ROWS.
 
     Tenants alternate, and the longest wait comes first.
     """
-    find = _FIND_DUE(per_tenant=arrays.int8(MAX_TENANT_PUSHES + extra))
+    find = _FIND_DUE(per_tenant=arrays.int8(MAX_TENANT_PUSHES + extra), rows=arrays.int8(SCAN_ROWS))
     return [DueWebhook(*row) for row in await read_rows(connection, find)]
 
 

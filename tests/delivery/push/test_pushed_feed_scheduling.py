@@ -86,8 +86,30 @@ async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(
             await until_async(lambda: bool(healthy.requests))
 
 
-async def test_webhooks_start_without_waiting_for_a_response_or_a_poll(project: Project):
+async def test_one_scan_starts_many_webhooks_of_a_tenant(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Each scan read all webhooks to start four, so 1,850 webhooks took 30 s."""
+    operator, count = Operator(project.service.admin, project.service.settings, "ada", "acme"), 10
+    clock, find_due = Mock(return_value=0.0), pusher.find_due
+
+    async def scan_slowly(connection: Connection, extra: int) -> list[DueWebhook]:
+        clock.return_value += 3600
+        return await find_due(connection, extra)
+
+    monkeypatch.setattr(pusher, "find_due", scan_slowly)
+    monkeypatch.setattr(pusher, "MIN_SCAN_GAP_S", 3600)
+    monkeypatch.setattr(pusher, "time", SimpleNamespace(time=time.time, monotonic=clock))
+    async with receiving(NO_CONTENT) as receiver:
+        for n in range(count):
+            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"hook-{n}", receiver.url))
+        async with running_worker(project.service.settings, project.access):
+            await until_async(lambda: len(receiver.requests) == count)
+
+
+async def test_webhooks_start_without_waiting_for_a_response_or_a_poll(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
     """A scan finds only a few webhooks of each tenant, and the next scan waited for `poll_s`."""
+    monkeypatch.setattr(pusher, "SCAN_ROWS", 6)
     settings = replace(project.service.settings, poll_s=3600, send_timeout_s=3600, stop_grace_s=0)
     operator, count = Operator(project.service.admin, settings, "ada", "acme"), 3 * pusher.MAX_TENANT_PUSHES + 1
     async with receiving(hang) as stuck:
@@ -260,6 +282,7 @@ async def test_the_pause_after_a_scan_depends_on_its_duration(
 
 async def test_webhooks_left_to_other_processes_do_not_hide_the_rest(project: Project, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(pusher, "MAX_TENANT_PUSHES", 1)
+    monkeypatch.setattr(pusher, "SCAN_ROWS", 1)
     monkeypatch.setattr(pusher, "time", SimpleNamespace(time=time.time, monotonic=lambda: 0.0))
     stop, operator = asyncio.Event(), Operator(project.service.admin, project.service.settings, "ada", "acme")
     async with receiving(NO_CONTENT) as receiver:
