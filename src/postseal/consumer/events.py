@@ -88,7 +88,7 @@ class Verifier:
         try:
             envelope = unwrap(msgspec.json.encode(event.envelope))
             payload = decode_json(envelope.payload, CustomPayload)
-        except Refused, ValueError:
+        except Refused, ValueError, RecursionError:
             raise invalid from None
         try:
             public_key = self._find_key(event.device, envelope.keyid)

@@ -100,5 +100,8 @@ class Exchange:
         return self.outgoing.encrypt(msgspec.json.encode(reply), CONTEXT)
 
     def decrypt_reply(self, message: bytes) -> Reply:
-        """Return the service's reply to this batch."""
-        return msgspec.json.decode(self.incoming.decrypt(message, CONTEXT), type=Reply)
+        """Return the service's reply to this batch. Raises ValueError for a malformed one."""
+        try:
+            return msgspec.json.decode(self.incoming.decrypt(message, CONTEXT), type=Reply)
+        except RecursionError:
+            raise ValueError("the reply is nested too deep") from None
