@@ -315,6 +315,8 @@ def is_too_deep(raw: bytes) -> bool:
     """Whether JSON is nested deeper than MAX_NESTING. The decoder's own limit depends on the size of the stack."""
     if len(raw) <= MAX_NESTING or raw.count(b"[") + raw.count(b"{") <= MAX_NESTING:
         return False
+    # Brackets in strings do not count. Without escaped backslashes and quotes, every quote starts or ends a string,
+    # so every second part between quotes is outside strings. Dropping adjacent quotes keeps that, and saves parts.
     unescaped = raw.replace(b"\\\\", b"").replace(b'\\"', b"")
     marks = unescaped.translate(_BRACKETS_TO_STEPS, _NOT_BRACKET_OR_QUOTE).replace(b'""', b"")
     outside_strings = b"".join(marks.split(b'"')[::2])
