@@ -185,6 +185,7 @@ async def listening(service: Service, listener: socket.socket, *, routes: Sequen
         timeout_graceful_shutdown=math.ceil(GRACE_S + CANCEL_S),
     )
     server = _EmbeddedServer(config)
+    # uvicorn gets no socket. `_FairAcceptor` accepts the connections, and uvicorn only tracks and shuts them down.
     serving = asyncio.create_task(server.serve([]))
     make_protocol = partial(Connection, guard, config=config, server_state=server.server_state)
     acceptor = _FairAcceptor(listener, make_protocol)

@@ -164,6 +164,7 @@ class Committer:
         await self._submit(())
 
     async def _submit(self, entries: Sequence[Entry]) -> list[Verdict | None]:
+        """Queue the entries once. An entry's verdict is None if its stream or feed is locked elsewhere."""
         tenant = entries[0].caller.tenant if entries else ""  # Probes have their own queue.
         queue = self._queues.get(tenant) or _TenantQueue()
         share = QUEUE_ENTRIES // (len(self._queues) + (tenant not in self._queues))

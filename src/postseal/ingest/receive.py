@@ -15,13 +15,13 @@ A refusal is returned after its audit event is committed, except for the refusal
 import asyncio
 import dataclasses
 import hashlib
-import operator
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from io import BytesIO
 from itertools import islice
+from operator import call
 from typing import Any
 
 import structlog
@@ -201,7 +201,7 @@ class Inbox:
         self, caller: Caller, envelope: Envelope, read_kinds: dict[str, Kinds], *, is_large: bool
     ) -> Entry:
         """Check the route, key, signature and payload. The caller pays for the CPU time of a large payload."""
-        run: Callable[..., Any] = partial(self._run_charged, caller) if is_large else operator.call
+        run: Callable[..., Any] = partial(self._run_charged, caller) if is_large else call
         project = kind_refusal = None
         try:
             parsed: ParsedPayload = run(parse_payload, envelope.payload)
@@ -213,7 +213,7 @@ class Inbox:
             signer = await self._find_signer(caller, project, envelope.keyid)  # 3
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
-            if kind := run(lambda: parsed.custom_kind):  # 4, beginning with the canonical form
+            if kind := run(lambda: parsed.custom_kind):  # 4: this property checks the canonical form first
                 # This refusal is provisional, because an earlier schema may have accepted the envelope.
                 if refused := await self._check_kind(caller, parsed, kind, read_kinds):
                     kind_refusal = _refuse_envelope(caller, project, envelope, refused)
