@@ -816,6 +816,7 @@ def test_a_feed_saves_its_cursor_at_the_working_address(plane: Plane, device: De
 
 @pytest.mark.usefixtures("two_addresses")
 @pytest.mark.parametrize("response", [b"", answer("403 No", b"<html>")], ids=["reset", "403"])
+@pytest.mark.parametrize("projects", [(), ("apollo", "zeus")], ids=["one project", "two projects"])
 def test_a_single_receive_passes_addresses_that_block_settlements(plane: Plane, device: Device, response: bytes):
     """Regression: each new process settled at the first address, so the following commands never arrived."""
     set_url(device, f"http://three.example:{port_of(plane)}")

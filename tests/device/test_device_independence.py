@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -378,6 +378,80 @@ def test_a_single_receive_serves_other_projects_after_a_lost_settlement(plane: P
         with pytest.raises(Unreachable, match="cannot be settled"):
             device.receive(print)
     assert (plane.states("sensor").count("delivered"), plane.cursor("sensor", "zeus"), len(lost)) == (3, (3, 3), 1)
+
+
+@pytest.fixture
+def hanging_settlement(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, brisk: None
+) -> Iterator[SimpleNamespace]:
+    """Holds apollo's settlements until `may_end` is set, and then responds with `response`."""
+    monkeypatch.setattr(receive, "SLOW_SETTLEMENT_S", 0.0)
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
+    state = SimpleNamespace(hangs=threading.Event(), may_end=threading.Event(), response=None)
+
+    def hang(request: bytes) -> bytes | None:
+        if b"/settle" not in request or b"apollo" not in request:
+            return None
+        state.hangs.set()
+        state.may_end.wait(600)
+        return state.response
+
+    plane.deliver("sensor", 2)
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        yield state
+        state.may_end.set()
+
+
+@pytest.mark.usefixtures("late_results")
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_single_receive_serves_other_projects_while_a_settlement_hangs(
+    plane: Plane, device: Device, hanging_settlement: SimpleNamespace, *, is_lost: bool
+):
+    hanging_settlement.response, handled = b"" if is_lost else None, list[tuple[str, threading.Thread]]()
+
+    def serve_zeus() -> None:
+        try:
+            assert hanging_settlement.hangs.wait(WAIT_LIMIT_S)
+            plane.deliver("sensor", 2, project="zeus")
+            until(lambda: len(plane.retained("sensor", "zeus")) == 2)
+        finally:
+            hanging_settlement.may_end.set()
+
+    with ThreadPoolExecutor() as pool:
+        served = pool.submit(serve_zeus)
+        with pytest.raises(Unreachable, match="cannot be settled") if is_lost else nullcontext():
+            device.receive(lambda command: handled.append((command.project, threading.current_thread())))
+        served.result()
+    projects = ["apollo", "zeus", "zeus", *([] if is_lost else ["apollo"])]
+    assert handled == [(project, threading.current_thread()) for project in projects]
+    assert [each.subject for each in device.status().conditions] == ["settling in apollo"] * is_lost
+
+
+@pytest.mark.usefixtures("late_results")
+def test_a_settlement_that_outlasts_an_interrupted_receive_holds_up_only_its_project(
+    plane: Plane, device: Device, hanging_settlement: SimpleNamespace
+):
+    def interrupt_in_zeus(command: Command) -> None:
+        if command.project == "zeus":
+            raise KeyboardInterrupt
+        plane.deliver("sensor", project="zeus")
+
+    with pytest.raises(KeyboardInterrupt):
+        device.receive(interrupt_in_zeus)
+    plane.deliver("sensor", project="mars")
+    assert device.receive(lambda _: hanging_settlement.may_end.set()).handled == 2
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 3
+
+
+def test_claims_wait_for_a_settlement_that_a_gateway_keeps_refusing(device: Device):
+    """They would use up the requests that a rate limit admits."""
+    receiver, thread = device._workers.receiver, Mock(is_alive=Mock(side_effect=[True, True, False]))
+    receiver._wait_for_settlement(thread, 0)
+    assert thread.join.call_count == 1
+    receiver._settlements.spare.failed_s = time.monotonic()
+    receiver._wait_for_settlement(thread, 0)
+    assert thread.join.call_count == 3
 
 
 def test_only_a_limited_number_of_projects_send_at_once(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

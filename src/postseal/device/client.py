@@ -262,6 +262,7 @@ class Device:
         A returned future is not awaited, so the command succeeds at once. Return its `result()` to wait for the work.
         To end the call from a signal handler, call `sys.exit` or raise another BaseException that is not an Exception.
         Handlers run in the calling thread, so a slow one delays all projects. `connected()` keeps projects independent.
+        A settlement that hangs delays the return, but other projects' commands are handled meanwhile.
         A result leaves after its project's earlier events, so a backlog delays the return. Commands that arrive during
         the upload are handled meanwhile. A result that cannot be sent stays in the outbox, and `status` shows why.
         After a stream check has hung for a minute, calls do not wait for that project's results for another minute.

@@ -4,6 +4,7 @@ A connected device handles each project's commands in a thread of their own. Whi
 project, which keeps its commands in order and leaves their attempts unused. That thread also downloads the commands
 of a lost claim and settles, on connections of its own, because either request may hang.
 Without threads, a project whose request fails is paused until the call ends, and the call then raises that error.
+With several projects, such a call uses threads only for settlements. It serves the other projects while one hangs.
 
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
@@ -62,6 +63,7 @@ MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one comman
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 RECORD_WAIT_S: Final = 5.0  # How long an exit waits for a result. It must exceed `store.STOPPING_TIMEOUT_S`.
 SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the handlers of one call may delay other work.
+SLOW_SETTLEMENT_S: Final = 3.0  # Other projects wait for a settlement this long, plus twice the latency.
 CHECK_WAIT_S: Final = 3.0  # How long all stream checks of a receiver together may delay its commands.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
 HEAD_START_S: Final = 1.0  # How long a claim waits for repeated settlements. A rate limit may admit only one request.
@@ -99,7 +101,7 @@ class _Call(Handling):
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     # The lambda looks up the class late, because gevent may replace it after this import.
     ended: queue.SimpleQueue[_Ended] = field(default_factory=lambda: queue.SimpleQueue())  # noqa: PLW0108
-    errors: dict[str, Unreachable] = field(default_factory=dict[str, Unreachable])  # Without threads, by project.
+    errors: dict[str, Exception] = field(default_factory=dict[str, Exception])  # Without threads, by project.
 
 
 class Receiver:
@@ -119,6 +121,7 @@ class Receiver:
         self._checked_projects, self._check_left_s = set[str](), CHECK_WAIT_S
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
+        self._settling: dict[str, threading.Thread] = {}  # Slow settlements of calls without threads, by project.
         self.delay = Delay(home.conditions)
         self._settlements = Settlements(self._claims, http, home)
         self._call, self._dispatcher = _Call(), Dispatcher(home, store, outbox, results, self._keys)
@@ -249,10 +252,11 @@ class Receiver:
         return next(iter((self._call.downloads | self._settlements.connections).values()), None)
 
     def close(self) -> None:
-        """Close the idle connection of the projects' threads."""
-        self._settlements.spare.close()
+        """Close the connections for settlements."""
+        for http in (self._settlements.spare, *self._settlements.connections.copy().values()):
+            http.close()
 
-    def _run_call(self, wait_s: int, *, is_short_poll: bool) -> Unreachable | None:
+    def _run_call(self, wait_s: int, *, is_short_poll: bool) -> Exception | None:
         """Claim, handle and settle under the lock. Return the error of a failed settlement, and raise any other."""
         call = self._call
         stop, in_threads = self._claims.stop, call.has_threads  # `_wait_for_thread` can replace both.
@@ -270,6 +274,7 @@ class Receiver:
                 self._follow_threads()  # Claims skip a project while its thread settles.
                 if not call.report.claimed and unsettled - self._settlements.unconfirmed.keys():
                     self._claim_and_handle(0)
+            self._follow_settlements()
             self._settle_at_next_address()
         except BaseException as error:
             is_interrupted = is_interruption(error)
@@ -285,10 +290,11 @@ class Receiver:
                     self._settlements.save(with_tokens=not is_stopped)
             if is_stopped:
                 self._release_after_stop(may_save=may_save)
-        for project, error in call.errors.items():
+        errors = call.errors.copy()
+        for project, error in errors.items():
             if f"settling in {project}" not in self._conditions.logged:
                 raise error
-        return next(iter(call.errors.values()), None)
+        return next(iter(errors.values()), None)
 
     def _release_after_stop(self, *, may_save: bool) -> None:
         """Release the commands that have not arrived. If that fails, leave them to the next receiver."""
@@ -324,6 +330,17 @@ class Receiver:
         if failure := self._call.thread_error or failure:  # The caller would otherwise clear the condition.
             raise failure
 
+    def _follow_settlements(self) -> None:
+        """Serve the other projects until the slow settlements have ended. A later call takes over any that remain."""
+        call, stop, uploaded = self._call, self._claims.stop, 0
+        max_claimed = call.report.claimed + MAX_CLAIMS
+        while self._settling and not (call.has_threads or stop.is_set()) and call.report.claimed < max_claimed:
+            if call.upload and call.report.claimed > uploaded:
+                uploaded = call.report.claimed
+                call.upload()
+            self._wait_for_settlement(next(iter(self._settling.values())), BUSY_POLL_S)
+            self._claim_and_handle(0)
+
     def _claim_and_handle(self, wait_s: int) -> None:
         """Claim again while the claims are full and grow, or a settlement may have freed the next command."""
         self._home.show_receiving()
@@ -336,6 +353,7 @@ class Receiver:
                 return
             self._dispatcher.require_room(self._call)
             self._keys.refresh()
+            self._settling = {project: thread for project, thread in self._settling.items() if thread.is_alive()}
             if self._settlements.unconfirmed:
                 self._settle(set())
             is_omitted = self._call.has_threads and (lost := self._claims.lost) and lost.listing
@@ -375,13 +393,17 @@ class Receiver:
         errors, connection, abandoned = self._call.errors, self._http.connection, 0
         for _ in range(2 * MAX_ADDRESSES if connection.has_other_address else 0):  # See rule 2 of `failover`.
             failed = {project: errors[project] for project in errors.keys() & self._settlements.unconfirmed.keys()}
-            abandoned += not self._http.failover.has_stayed
+            http = self._settlements.spare if self._has_other_projects() else self._http
+            abandoned += not http.failover.has_stayed
             if not failed or abandoned >= min(len(connection.addresses), MAX_ADDRESSES) or self._claims.stop.is_set():
                 return
+            if http.connection.address != connection.address:  # Working claims would draw the settlements back.
+                self._http.leave_address(RequestLost("a settlement has failed"))
             for project in failed:
                 del errors[project]
             try:
                 self._claim_and_handle(0)
+                self._follow_settlements()
             except Unreachable as error:  # The caller must still upload the results, and report the first fault.
                 errors |= {name: failed[name] if name in self._settlements.unconfirmed else error for name in failed}
                 return
@@ -424,7 +446,7 @@ class Receiver:
             retry_s = min(self._retries[each][0] if each in self._retries else 0 for each in unfinished)
             wait_s = min(wait_s, math.ceil(max(BUSY_POLL_S, retry_s - time.monotonic())))
         skipped.update(orphaned, call.threads, call.postponed, self._left_to_application, self._find_waiting_projects())
-        skipped.update(self._claims.downloads.copy(), self._settlements.find_late_projects())
+        skipped.update(self._claims.downloads.copy(), self._settling, self._settlements.find_late_projects())
         skipped.update(full, self._dispatcher.find_conflicts())
         if self._keys.are_replaced:  # Every command would fail verification and lose an attempt.
             skipped.update(self._list_projects())
@@ -488,6 +510,10 @@ class Receiver:
         """Return the projects that may get commands. A restored service may serve one that the device has left."""
         return {stream.project for stream in self._outbox.streams(with_retained=True)}
 
+    def _has_other_projects(self) -> bool:
+        """Whether a settlement could delay the application's commands in another project."""
+        return self._call.handler is not None and len(self._list_projects()) > 1
+
     def _find_waiting_projects(self) -> set[str]:
         """Return the crashed projects while a thread runs, because another crash would interrupt that thread's command.
 
@@ -540,13 +566,15 @@ class Receiver:
     def _find_paused_projects(self) -> set[str]:
         """Return the projects whose download or settlements must not be repeated now."""
         paused = [project for project, (retry_s, _) in self._retries.copy().items() if time.monotonic() < retry_s]
-        return {*self._call.threads, *paused} if self._call.has_threads else {*self._call.errors}
+        return {*self._settling, *([*self._call.threads, *paused] if self._call.has_threads else self._call.errors)}
 
     def _recover_claim(self) -> bool:
         """Download and handle the commands of lost claims, and return whether there are any."""
         downloads = {each.first.project: each for each in self._claims.recover(self._find_paused_projects())}
         # A project that failed before goes last, because its request may take until the other leases end.
         for project in sorted(downloads, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
+            if project in self._settling:  # Only that thread may change the project's settlements.
+                continue
             if self._call.has_threads:
                 if downloads[project].claim.is_harmless:
                     self._call.omitted.add(project)
@@ -786,14 +814,43 @@ class Receiver:
                 if thread := self._start_thread(project, lambda: None):
                     thread.join(max(0, claim_at_s - time.monotonic()))
                 continue
+            self._call.errors.pop(project, None)
             try:
-                with self._watch_settling(project):
-                    self._settlements.send(project, self._http)
-                self._call.errors.pop(project, None)
+                if self._has_other_projects():
+                    self._settle_in_thread(project, is_retry=project not in handled)
+                else:
+                    with self._watch_settling(project):
+                        self._settlements.send(project, self._http)
             except Unreachable as error:
                 self._call.errors[project] = error
-                if (failures := failures + 1) > 1:  # In an outage, the timeouts of all projects would add up.
-                    return
+            failures += project in self._call.errors or project in self._settling
+            if failures > 1:  # In an outage, the waits of all projects would add up.
+                return
+
+    def _settle_in_thread(self, project: str, *, is_retry: bool) -> None:
+        """Settle on another connection. If that is slow, return early and leave the thread in `_settling`."""
+
+        def run() -> None:
+            try:
+                with watch:
+                    self._settlements.send_on_own_connection(project, is_retry=is_retry)
+            except Exception as error:  # noqa: BLE001 - the call raises it at its end
+                errors[project] = error
+
+        errors, watch = self._call.errors, self._watch_settling(project)  # The thread may outlast this call.
+        thread = self._settling[project] = start_timer(0, run)
+        self._wait_for_settlement(thread, SLOW_SETTLEMENT_S)
+        if not thread.is_alive():
+            del self._settling[project]
+
+    def _wait_for_settlement(self, thread: threading.Thread, wait_s: float) -> None:
+        """Wait briefly, and then for as long as a gateway keeps refusing. Claims would use up its rate limit."""
+        latency_s = 2 * self._http.latency_s
+        thread.join(wait_s + latency_s)
+        while thread.is_alive():
+            if (left_s := self._settlements.spare.failed_s + SLOW_SETTLEMENT_S + latency_s - time.monotonic()) <= 0:
+                return
+            thread.join(left_s)
 
     def _watch_settling(self, project: str) -> AbstractContextManager[None]:
         """Report a failure with its highest attempt, which determines when the service repeats the commands."""

@@ -161,7 +161,7 @@ class Settlements:
         try:
             self.send(project, http)
         finally:
-            del self.connections[project]
+            self.connections.pop(project, None)
             if has_spare:
                 self._spare_lock.release()
             else:
