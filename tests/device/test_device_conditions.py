@@ -114,6 +114,21 @@ def test_a_sync_does_not_clear_the_failure_of_a_send_without_a_key(
     assert problems(restarted) == {}
 
 
+def test_a_key_in_memory_does_not_disprove_that_its_file_is_missing(
+    home: Path, device: Device, opened: Opened, caplog: pytest.LogCaptureFixture
+):
+    send(device, 1)
+    (home / "keys").rename(home / "lost")
+    with pytest.raises(HomeUnusable):
+        send(opened(home), 2)
+    with caplog.at_level(logging.INFO, "postseal.device.conditions"):
+        send(device, 2)
+    assert "outbox works again" not in caplog.text
+    (home / "lost").rename(home / "keys")
+    send(device, 3)
+    assert problems(device) == {}
+
+
 @pytest.mark.parametrize(
     ("scheme", "variables", "is_named"),
     [

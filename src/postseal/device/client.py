@@ -181,6 +181,8 @@ class Device:
         conditions = self._home.conditions
         failure = conditions.get("outbox")
         if failure and (has_signed or failure.code not in KEY_FAULTS) and not self.outbox.is_full():
+            if failure.code in KEY_FAULTS:  # This process may have signed with a key in its memory.
+                self._keys.require_file(read_identity(self._store).keyid)
             conditions.clear("outbox")
         # Another process's report may still fail, because it can have other rights.
         failure = conditions.get("reporting") if has_signed and "reporting" in conditions.logged else None

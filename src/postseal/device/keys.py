@@ -131,8 +131,9 @@ class KeyStore:
 
     def find(self, keyid: str) -> SigningKey:
         """Return a key. Raises KeyUnusable if it is missing or damaged."""
-        if keyid in self._cache:
-            return self._cache[keyid]
+        return self._cache.get(keyid) or self._load(keyid)
+
+    def _load(self, keyid: str) -> SigningKey:
         file = self._folder / f"{keyid}.pem"
         source = f"{keyid} in the system's keyring" if self._uses_keyring else file
         try:
@@ -170,6 +171,11 @@ class KeyStore:
         if any(time.monotonic() - started_s >= KEYRING_CHECK_S for started_s in _keyring_calls.copy().values()):
             raise silent  # Each further call would add a wait, a thread and perhaps a dialog.
         return call_within(KEYRING_CHECK_S, partial(self.find, keyid), silent)
+
+    def require_file(self, keyid: str) -> None:
+        """Raise unless a new process could load the key's file. A keyring may prompt the user, so it is not asked."""
+        if not self._uses_keyring:
+            self._load(keyid)
 
     def may_wait(self, keyid: str) -> bool:
         """Whether `find` would ask a keyring, which may wait for a password."""
