@@ -17,7 +17,7 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 from zipfile import ZipFile
 
 import pytest
@@ -126,6 +126,21 @@ def test_a_key_in_memory_does_not_disprove_that_its_file_is_missing(
     assert "outbox works again" not in caplog.text
     (home / "lost").rename(home / "keys")
     send(device, 3)
+    assert problems(device) == {}
+
+
+@pytest.mark.parametrize("project", [None, "apollo"], ids=["room for a repair", "room for other projects"])
+def test_a_full_outbox_leaves_the_status_once_the_disk_has_room(
+    plane: Plane, tmp_path: Path, opened: Opened, project: str | None
+):
+    projects = ("apollo", "zeus") if project else ()
+    plane.with_tenant(*projects).enrol(tmp_path / "small", "sensor", *projects)
+    device = opened(tmp_path / "small")
+    with patch.object(system, "disk_bytes", lambda _: (1 << 30, 2 << 20)):
+        with pytest.raises(OutboxFull, match="kept for other" if project else "a repair of"):  # noqa: PT012
+            for _ in range(100):
+                device.send("acme.log", {"text": "x" * 60_000}, project=project)
+        assert problems(device)["outbox"] == "outbox_full"
     assert problems(device) == {}
 
 

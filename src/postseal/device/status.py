@@ -23,7 +23,13 @@ from postseal.device.receiving.watcher import check_handlers
 from postseal.device.report import read_saved_state
 from postseal.device.sending.outbox import Outbox, Stream
 from postseal.device.sending.sender import rejected_condition
-from postseal.device.storage.conditions import UPKEEP_SUBJECTS, Condition, Conditions, condition_log
+from postseal.device.storage.conditions import (
+    UPKEEP_SUBJECTS,
+    Condition,
+    Conditions,
+    condition_log,
+    is_refusal_for_space,
+)
 from postseal.device.storage.database import disk_full
 from postseal.device.storage.files import INODE_ADVICE, SPACE_ADVICE
 from postseal.device.storage.home import Home
@@ -153,6 +159,10 @@ def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = 
     age_s = max(ages_s.values(), default=0)
     status = _status(home, identity, streams, None, age_s, has_room=has_room, checks_key=checks_key)
     conditions = [*status.conditions, *_find_backlog(home, status, ages_s)]
+    with suppress(DeviceError):
+        refusal = next((each for each in conditions if is_refusal_for_space(each.code, each.text)), None)
+        if refusal and has_room and not refusal.has_size_limit and outbox.has_ample_room():
+            conditions.remove(refusal)
     if full:
         conditions.append(full_of_results_condition(full))
     if store.space.is_using_reserve() and not any(each.code == "disk_full" for each in conditions):

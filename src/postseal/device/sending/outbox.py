@@ -276,6 +276,10 @@ class Outbox:
             return []
         return streams
 
+    def has_ample_room(self) -> bool:
+        """Whether every project could store a large event, without the space of acknowledged events."""
+        return self._measure_headroom(MAX_PAYLOAD_BYTES) >= SHARED_BYTES + MAX_PAYLOAD_BYTES
+
     def _measure_headroom(self, new_bytes: int = 0) -> float:
         """Return the bytes by which new events may enlarge the database. They enlarge its copy too."""
         return max(0, self._store.spare_beyond_copy(2 * new_bytes)) / (1 + COPY_RATIO)

@@ -22,7 +22,7 @@ from postseal.device.storage.locks import (
     IdentityChanged,
 )
 from postseal.device.system import NO_SPACE
-from postseal.errors import Busy, DeviceError, HomeUnusable
+from postseal.errors import Busy, DeviceError, HomeUnusable, OutboxFull
 from postseal.pids import read_pid_namespace
 from postseal.private_files import open_private
 
@@ -56,7 +56,7 @@ class Condition(msgspec.Struct, frozen=True):
     pid_namespace: int = 0
     delivery: str = ""  # The failed command, if the subject names only its project.
     attempt: int = 0  # That command's failed attempt, if known.
-    has_size_limit: bool = False  # Whether the process's file size limit may have caused a `disk_full`.
+    has_size_limit: bool = False  # Whether the process's file size limit may have caused a lack of space.
     skew_s: float = 0  # The service's time minus the file's modification time, if the process knew it.
 
     def __str__(self) -> str:
@@ -72,8 +72,13 @@ def _mark_foreign_pids(condition: Condition) -> Condition:
     return msgspec.structs.replace(condition, pid=0, advice=advice)
 
 
+def is_refusal_for_space(code: str, text: str) -> bool:
+    """Whether the outbox has refused events to keep disk space. Its limit on the number of events has the same code."""
+    return code == OutboxFull.code and "remaining disk space" in text
+
+
 def _may_be_size_limit(folder: Path) -> bool:
-    """Whether this process's file size limit, rather than the disk, may have caused a `disk_full`."""
+    """Whether this process's file size limit, rather than the disk, may have caused a lack of space."""
     with suppress(OSError):
         return system.has_file_size_limit() and system.disk_bytes(folder)[1] > AMPLE_BYTES
     return False
@@ -107,7 +112,8 @@ class Conditions:
         # Closing aborts requests, whose errors are not faults. A crash is stored, because its marker is then removed.
         if self.is_closed and code != "handler_died":
             return
-        has_size_limit = code == "disk_full" and subject != "results" and _may_be_size_limit(self._folder)
+        lacks_space = code == "disk_full" or is_refusal_for_space(code, text)
+        has_size_limit = lacks_space and subject != "results" and _may_be_size_limit(self._folder)
         if has_size_limit:
             advice = f"{advice} {HAS_SIZE_LIMIT}"
         # A path that is not UTF-8 has surrogates, which JSON cannot store.
