@@ -377,7 +377,7 @@ FOREIGN = "Content-Type: application/json"
         (answer("403 X", problem("stream_retired")), "refused the request: stream_retired", None),
         (answer("403 X", problem("all\nis well")), r"not from the service \(status 403\)", None),
         (answer("413 X", problem("body_too_large")), "does not accept a request of this size", None),
-        (answer("413 X", LOGIN), "a proxy refuses a request of this size", None),
+        (answer("413 X", LOGIN), r"\(status 413\).*size of their headers", None),
         (answer("503 X", b'{"type":"about:blank"}', "Retry-After: 3600"), r"not from the service \(status 503\)", None),
         (answer("503 X", b'{"reason":"unavailable"}', "Retry-After: 3600"), "not from the service", None),
         (answer("503 X", problem("unavailable"), "Retry-After: 3600", FOREIGN), "not from the service", None),

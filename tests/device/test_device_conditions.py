@@ -26,6 +26,7 @@ from plane import Opened, Plane, problems, run_program, send, set_url
 
 from postseal.device import Command, Device, HomeUnusable, OutboxFull, Unreachable, system
 from postseal.device.identity import read_identity
+from postseal.device.network import http
 from postseal.device.status import LOGGED_CODES
 from postseal.device.storage import home as home_module
 from postseal.device.storage import space, store
@@ -142,6 +143,33 @@ def test_a_full_outbox_leaves_the_status_once_the_disk_has_room(
                 device.send("acme.log", {"text": "x" * 60_000}, project=project)
         assert problems(device)["outbox"] == "outbox_full"
     assert problems(device) == {}
+
+
+@pytest.mark.parametrize(("path", "status"), [("/v1/keys", 403), ("/v1/keys", 413), ("/v1/projects", 413)])
+def test_every_line_about_a_refused_get_names_the_request(
+    plane: Plane,
+    device: Device,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    path: str,
+    status: int,
+):
+    """Regression: the advice was to allow larger bodies, or to check the allow list for this machine."""
+    monkeypatch.setattr(http, "NOTABLE_DELAY_S", 0.0)
+    monkeypatch.setattr(http.Session, "grant_wait_for_limit", Mock(side_effect=[True] + [False] * 100))
+
+    def refuse(request: bytes) -> bytes | None:
+        if not request.startswith(f"GET {path}".encode()):
+            return None
+        device._workers.session.last_response.at_s = time.monotonic()  # Other requests work.
+        return answer(f"{status} No", b"<html>")
+
+    send(device, 1)
+    with listening(between(plane.url, refuse)) as port, pytest.raises(Unreachable):  # noqa: PT012
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.receive(print) if path == "/v1/keys" else device.sync(retry_for_s=0)
+    lines = [*caplog.messages, *map(str, device.status().conditions)]
+    assert [line for line in lines if f"must allow GET {path}" not in line or "bodies" in line] == []
 
 
 @pytest.mark.parametrize(

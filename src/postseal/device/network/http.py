@@ -418,7 +418,8 @@ class HttpClient:
                         if not is_allowed or aborted.wait(backoff.pause_s(None)):
                             # The caller must learn that an earlier try may have arrived.
                             raise (lost if lost and not isinstance(error, RequestLost) else error) from None
-                        late_refusal = error if time.monotonic() >= refused_s + NOTABLE_DELAY_S else None
+                        is_late = time.monotonic() >= refused_s + NOTABLE_DELAY_S
+                        late_refusal = responses.name_request(error, f"{method} {path}") if is_late else None
                         lost = lost if _may_be_limit(error) else error
                         if late_refusal:
                             self.on_refusal(late_refusal)
@@ -459,6 +460,8 @@ class HttpClient:
                 outcome = self._exchange(method, url, path, body, headers, wait_s)
             except Unreachable as error:
                 outcome = error
+                if body is None and error.code == "request_too_large":  # No smaller request is possible.
+                    outcome = responses.create_bodiless_413()
             self.may_skip_pause = not self.session.refusals.record(outcome)
             if isinstance(outcome, TimedOut):
                 self.on_activity()

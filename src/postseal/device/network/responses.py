@@ -194,6 +194,12 @@ def foreign_response(status: int) -> RequestLost:
     return failure(status, advice + hint)
 
 
+def create_bodiless_413() -> ForeignResponse:
+    """Return the error for status 413 after a request without a body."""
+    advice = f"{RETRIES} look for a gateway or proxy that filters requests, or limits the size of their headers."
+    return ForeignResponse(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, advice)
+
+
 def is_filtered(error: Unreachable) -> bool:
     """Whether a gateway may have refused the request for its size or content. Firewalls often use 403 for both."""
     if isinstance(error, ForeignResponse) and not isinstance(error, Throttled):
@@ -221,15 +227,20 @@ def advise_on_request(error: Unreachable, request: str, *, is_sync: bool = False
     return error.advice if status in _GENERAL_STATUSES or hint in error.advice else (error.advice + hint).lstrip()
 
 
+def name_request(error: Unreachable, request: str) -> Unreachable:
+    """Name the request in the advice for a gateway's response, unless that is a rate limit."""
+    if isinstance(error, ForeignResponse) and not isinstance(error, Throttled):
+        return type(error)(error.status, advise_on_request(error, request))
+    return error
+
+
 @contextmanager
 def naming_request(request: str) -> Generator[None]:
-    """Name the request in the advice for a gateway's response, unless that is a rate limit."""
+    """Apply `name_request` to the block's error."""
     try:
         yield
-    except Throttled:
-        raise
     except ForeignResponse as error:
-        raise type(error)(error.status, advise_on_request(error, request)) from None
+        raise name_request(error, request) from None
 
 
 def is_problem_document(headers: http.client.HTTPMessage) -> bool:

@@ -47,6 +47,7 @@ from postseal.device.network.responses import (
     RateLimited,
     Response,
     Throttled,
+    is_filtered,
 )
 from postseal.device.receiving.watcher import Attempt
 from postseal.device.storage.conditions import Conditions
@@ -149,7 +150,7 @@ class Delay:
         """Report a request that needs repeats, unless the status already shows a failure with better advice."""
         if not any(subject.startswith(("receiving", "settling")) for subject in self._conditions.logged.copy()):
             self._shown_until_s = uptime_s() + DELAY_SHOWN_S
-            is_denied = isinstance(refusal, HiddenRefusal) or refusal.code == "proxy_failed"
+            is_denied = is_filtered(refusal) or refusal.code == "proxy_failed"
             advice = refusal.advice if is_denied and not isinstance(refusal, TunnelUnavailable) else DELAY_ADVICE
             self._report(f"requests must be repeated: {refusal.problem}", advice)
 
