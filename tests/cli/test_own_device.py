@@ -200,6 +200,22 @@ def test_init_says_that_heartbeats_have_replaced_lost_events(device: Machine):
     assert "events missing from both the service and this device: 2" in ran.stderr
 
 
+def test_sync_counts_an_event_that_the_upkeep_queues_at_the_last_moment(
+    device: Machine, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the sync printed `pending 0`, so a job could delete the home with the event."""
+    close = client.Device.close
+
+    def queue_and_close(self: client.Device) -> None:
+        monkeypatch.setattr(client.Device, "close", close)
+        self.send("heartbeat", json.loads(HEARTBEAT))
+        close(self)
+
+    monkeypatch.setattr("postseal.device.workers._Upkeep.is_running", True)
+    monkeypatch.setattr(client.Device, "close", queue_and_close)
+    assert device("sync").out == "sent 0; pending 1\n"
+
+
 def test_sync_fails_once_for_each_loss_that_it_finds(device: Machine):
     for _ in range(2):
         with closing(sqlite3.connect(device.home / "device.db")) as database, database:
@@ -486,7 +502,9 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
 def test_sync_counts_the_events_that_it_resends_after_a_restore(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, report: SyncReport, output: str
 ):
-    opened = SimpleNamespace(outbox=None, sync=lambda **_: report, status=lambda: Status(None, [], 0, []))
+    status = Status(None, [Mock(pending=report.pending)], 0, [])
+    workers = SimpleNamespace(upkeep=SimpleNamespace(is_running=False))
+    opened = SimpleNamespace(outbox=None, sync=lambda **_: report, status=lambda: status, _workers=workers)
     monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(opened))
     ran = machine("sync")
     assert (ran.out + ran.err).startswith(output)

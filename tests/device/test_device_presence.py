@@ -41,7 +41,7 @@ from postseal.settings import Settings
 from postseal.wire.envelope import PAYLOAD_TYPE
 from postseal.wire.payload import describe_reserved
 from postseal.wire.report import REPORT_PATH
-from until import until
+from until import WAIT_LIMIT_S, until
 
 SENSOR = DeviceName("sensor")
 OUTBOX = {"project": PROJECT, "waiting": 3, "oldestAgeS": 60, "rejected": 1}
@@ -229,6 +229,30 @@ def test_a_sync_keeps_waiting_for_slow_retries(plane: Plane, device: Device, mon
     pending = device.sync().pending
     assert not device._workers.upkeep.is_running
     assert (pending, plane.states("sensor")) == (device.status().streams[0].pending, ["delivered"] * 3)
+
+
+def test_a_sync_sends_what_an_unfinished_upkeep_has_queued(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the sync reported `pending 0` after its wait for the upkeep, although a retry had queued events."""
+    workers, is_slow, may_end = device._workers, threading.Event(), threading.Event()
+    receive = workers._built_ins.receive_built_in
+
+    def hang_at_second(*arguments: Any) -> bool:
+        if "delivered" in plane.states("sensor"):
+            is_slow.set()
+            return not may_end.wait(600)
+        return receive(*arguments)
+
+    monkeypatch.setattr(workers._built_ins, "receive_built_in", hang_at_second)
+    monkeypatch.setattr(workers.upkeep, "wait", lambda: workers.upkeep.thread and is_slow.wait(WAIT_LIMIT_S))
+    for _ in range(2):
+        retry(plane)
+    try:
+        assert device.sync().pending == device.status().streams[0].pending == 0
+    finally:
+        may_end.set()
+        until(lambda: not workers.upkeep.is_running)
 
 
 def test_a_sync_counts_the_events_that_its_last_upkeep_has_queued(device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -428,8 +428,12 @@ def _sync(args: Namespace) -> None:
             advice = error.advice.replace(RETRIES, "Sync again. If this persists,")
             fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
         # Pending events are already signed, so a sync works without the private key.
-        conditions = device.status().conditions
+        is_upkeep_running = device._workers.upkeep.is_running  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        status = device.status()
         has_waiting_results = Results(home, device.outbox, lambda: None).may_have_waiting()
+    if is_upkeep_running:  # It could queue events until the device was closed, and a job may delete the home next.
+        status = Device.inspect(args.home)
+    report.pending, conditions = sum(stream.pending for stream in status.streams), status.conditions
     problems = [each for each in conditions if each.subject == "key" or (each.subject, each.code) == STUCK_SYNC]
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
     _print_change(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")

@@ -137,6 +137,7 @@ class Workers:
             receipt = self._send_report(stop)
             if not (receipt and receipt.should_claim and self._built_ins.receive_built_in(receipt.skip, stop)):
                 return count > 0
+            self.upkeep.has_found_work = True  # A sync may stop waiting before this step returns.
             self._reporter.make_due()
         return True
 
