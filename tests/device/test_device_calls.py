@@ -1,11 +1,12 @@
 """HTTP calls time out and fail uniformly, and only the service sees the credential."""
 
+import re
 import select
 import signal
 import socket
 import ssl
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from http.client import HTTPResponse
@@ -13,24 +14,26 @@ from itertools import count, repeat
 from pathlib import Path
 from ssl import SSLContext
 from types import SimpleNamespace
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from hostile import Script, answer, between, listening, problem, read_request, recording, responding
+from msgspec import Meta, Struct
 from plane import run_program, set_url
 
 from certificates import make_authority
-from postseal.consumer.transport import _Client
+from postseal.consumer.transport import Transport, _Client
 from postseal.delivery.push.http import classify_response
 from postseal.device import Device, NotEnrolled, Unreachable, system
 from postseal.device.network import http
 from postseal.device.network.connection import Connection
 from postseal.device.network.http import HttpClient, Session
-from postseal.errors import RequestLost
+from postseal.errors import RequestLost, Unavailable
 from until import WAIT_LIMIT_S, until
 
 SECRET = "ps_secret"
 JSON_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
+PROBLEM_HEAD = b"HTTP/1.1 502 X\r\nContent-Type: application/problem+json\r\n"
 
 
 @contextmanager
@@ -78,7 +81,6 @@ def pour(head: bytes, part: bytes) -> Script:
         drip(JSON_HEAD + b"Content-Length: 100000\r\n\r\n"),
         drip(JSON_HEAD + b"Connection: close\r\n\r\n"),
         drip(JSON_HEAD + b"Transfer-Encoding: chunked\r\n\r\n1000\r\n"),
-        pour(b"", b"HTTP/1.1 100 Continue\r\n\r\n"),
         lambda _connection: None,
     ],
 )
@@ -95,7 +97,7 @@ def test_timeout_covers_the_whole_response(script: Script, monkeypatch: pytest.M
         (HttpClient, b"HTTP/1.1 502 X\r\nContent-Type: application/json\r\n", "status 502"),
         (HttpClient, b"HTTP/1.1 200 OK\r\nContent-Type: application/problem+json\r\n", "status 200"),
         (HttpClient, JSON_HEAD + b"Postseal-Nonce: other\r\n", "earlier request"),
-        (HttpClient, JSON_HEAD + b"Content-Length: 99999999999\r\n", "IncompleteRead"),
+        (HttpClient, JSON_HEAD + b"Content-Length: 99999999999\r\n", "too large"),
         (_Client, JSON_HEAD, "status 200"),
     ],
 )
@@ -166,31 +168,82 @@ def test_bytes_that_the_request_has_not_read_count_as_progress(monkeypatch: pyte
 
 
 @pytest.mark.parametrize(
-    ("path", "has_nonce", "is_credited"), [("/", False, False), ("/", True, True), (http.CLAIM_PATH, False, True)]
+    ("path", "has_nonce", "had_nonce", "is_credited"),
+    [
+        ("/", False, False, False),
+        ("/", True, True, True),
+        (http.CLAIM_PATH, False, True, False),
+        (http.CLAIM_PATH, False, False, True),
+    ],
 )
-def test_a_long_response_without_the_nonce_postpones_only_the_deadline_of_a_claim(
-    monkeypatch: pytest.MonkeyPatch, path: str, *, has_nonce: bool, is_credited: bool
+def test_only_a_response_that_may_be_the_services_postpones_the_deadline(
+    monkeypatch: pytest.MonkeyPatch, path: str, *, has_nonce: bool, had_nonce: bool, is_credited: bool
 ):
-    """Regression: a proxy's endless response blocked sending for 87 minutes, and the status showed nothing."""
-    body, progress = bytes(200_000), list[int]()
+    """Regression: a proxy's endless response blocked sending for minutes, and receiving for over an hour."""
+    echoes, limits = [has_nonce, had_nonce], list[Callable[[], float]]()
 
     def respond(request: bytes) -> bytes:
-        nonces = [line for line in request.decode().splitlines() if line.startswith("Postseal-Nonce") and has_nonce]
-        return answer("200 OK", body, *nonces)
+        nonces = [line for line in request.decode().splitlines() if line.startswith("Postseal-Nonce")]
+        return answer("200 OK", b"{}", *nonces * echoes.pop())
 
-    monkeypatch.setattr(Connection, "deadline", lambda *_: nullcontext(progress.append))
+    def deadline(_self: Connection, _timeout_s: float, limit_s: Callable[[], float]) -> object:
+        limits.append(limit_s)
+        return nullcontext(print)
+
+    monkeypatch.setattr(Connection, "deadline", deadline)
     with calling(between("", respond)) as client:
-        assert client.post(path, {}).body == body
-    assert sum(progress) == len(body) if is_credited else sum(progress) < len(body) / 2
-
-
-def test_a_long_problem_document_cannot_postpone_the_deadline(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
-    monkeypatch.setattr("postseal.device.network.connection.MIN_BYTES_PER_S", 1)
-    monkeypatch.setattr("postseal.device.network.connection.MAX_UNREPORTED_BYTES", 0)
-    script = drip(b"HTTP/1.1 502 X\r\nContent-Type: application/problem+json\r\nContent-Length: 1000\r\n\r\n")
-    with calling(script) as client, pytest.raises(RequestLost, match="timed out"):
         client.get("/")
+        client.post(path, {})
+    monkeypatch.setattr(http, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + http.RESPONSE_TIMEOUT_S))
+    assert (limits[1]() > 0) == is_credited
+
+
+@pytest.mark.parametrize("head", [JSON_HEAD, PROBLEM_HEAD], ids=["success", "problem"])
+def test_a_trickling_response_of_a_gateway_times_out_and_gets_more_time_later(
+    monkeypatch: pytest.MonkeyPatch, head: bytes
+):
+    """The link may be slow instead, and a gateway may remove the nonce."""
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
+    monkeypatch.setattr(http, "SLOW_BODY_S", 0.0)
+    monkeypatch.setattr("postseal.device.network.connection.MIN_BYTES_PER_S", 1)
+    monkeypatch.setattr("postseal.device.network.connection.WATCH_INTERVAL_S", 0.01)
+    with calling(drip(head + b"Content-Length: 1000\r\n\r\n")) as client, pytest.raises(RequestLost, match="timed out"):
+        client.get("/")
+    assert client.session.read_timeout_step("/") == 1
+
+
+class _Record(Struct):
+    schema: dict[str, Any]
+
+
+class _Page(Struct):
+    items: Annotated[list[_Record], Meta(description="The items.")] | None
+
+
+@pytest.mark.parametrize(
+    ("schema", "head", "size", "message"),
+    [
+        (_Record, JSON_HEAD, 2 << 20, "too large"),
+        (_Page, JSON_HEAD, 2 << 20, "IncompleteRead"),
+        (_Page, JSON_HEAD, 65 << 20, "too large"),
+        (_Page, PROBLEM_HEAD, 2 << 20, "too large"),
+    ],
+    ids=["record", "page", "huge page", "problem"],
+)
+def test_a_consumer_reads_a_large_response_only_for_a_list(schema: type, head: bytes, size: int, message: str):
+    """Regression: a hostile service made `kind show` print 200 MB."""
+
+    def announce(connection: socket.socket) -> None:
+        [nonce] = re.findall(rb"Postseal-Nonce: \w+\r\n", read_request(connection))
+        connection.sendall(head + nonce + b"Content-Length: %d\r\n\r\n" % size)
+        connection.shutdown(socket.SHUT_RDWR)
+
+    with (
+        listening(announce) as port,
+        closing(Transport(f"http://127.0.0.1:{port}", SECRET, None, retry_for_s=0, allow_http=False)) as transport,
+        pytest.raises(Unavailable, match=message),
+    ):
+        transport.call("GET", "/", schema)
 
 
 @pytest.mark.parametrize(
@@ -257,7 +310,7 @@ def test_a_slow_response_may_take_as_long_as_it_makes_progress(monkeypatch: pyte
     with calling(script) as client:
         if missing_bytes:
             with pytest.raises(RequestLost, match=r"too slow.* 270 kB in 150 s.*faster link") as caught:
-                client.get(http.CLAIM_PATH)
+                client.post(http.CLAIM_PATH, {})
             assert caught.value.code == "link_too_slow"
             with pytest.raises(RequestLost, match=r"not from the service \(status 200\)"):
                 client.get("/")
@@ -304,6 +357,7 @@ def test_a_request_raises_no_sigpipe(tmp_path: Path):
         pour(JSON_HEAD + b"Connection: close\r\n\r\n", bytes(65536)),
         pour(JSON_HEAD + b"Content-Length: 99999999999\r\n\r\n", bytes(65536)),
         pour(JSON_HEAD + b"Transfer-Encoding: chunked\r\n\r\n", b"10000\r\n" + bytes(65536) + b"\r\n"),
+        pour(b"", b"HTTP/1.1 100 Continue\r\n\r\n"),
         pour(b"HTTP/1.1 200 OK\r\n", b"X-More: 1\r\n"),
         pour(b"HTTP/1.1 200 OK\r\nX: ", bytes(65536)),
         responding(JSON_HEAD + b"Content-Length: -5\r\n\r\n"),
@@ -317,7 +371,7 @@ def test_oversized_truncated_or_non_http_response_counts_as_unreachable(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.3)
-    with calling(script) as client, pytest.raises(Unreachable, match="cannot be reached"):
+    with calling(script) as client, pytest.raises(Unreachable, match=r"cannot be reached|is too large"):
         client.get("/").read(dict[str, int])
 
 

@@ -10,12 +10,14 @@ import time
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
+from functools import cache
 from http import HTTPStatus
 from http.client import HTTPMessage
 from typing import Final
 from urllib.parse import quote, urlencode
 
 import msgspec
+from msgspec import inspect
 
 from postseal.device.interrupts import Latch
 from postseal.device.logs import get_logger
@@ -37,6 +39,8 @@ from postseal.errors import (
 from postseal.sensitive import hides_locals
 from postseal.wire.payload import ID
 
+MAX_RECORD_BYTES: Final = 1 << 20  # For a result without a list. The largest has a payload of 256 KiB.
+MAX_LIST_BYTES: Final = 64 << 20  # An operator's page can hold many large results.
 MIN_SCALE: Final = 0.001
 QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run into a timeout.
 QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses shrink the page and the long poll.
@@ -55,7 +59,6 @@ cancellation: Final = ContextVar[threading.Event | None]("cancellation", default
 class _Client(HttpClient):
     user_agent = "postseal-consumer"
     success_statuses = (HTTPStatus.OK, HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
-    max_response_bytes = 64 << 20  # An operator's page can hold many large results.
     may_repeat = False  # Not every operation is safe to repeat, and a gateway may have forwarded the request.
     warnings: Sequence[str] = ()
 
@@ -181,8 +184,8 @@ class Transport:
         if document is not None:
             body, fields["Content-Type"] = msgspec.json.encode(document), "application/json"
 
-        backoff, deadline_s, doubt = Backoff(), None, ""
-        wait_ends_s = time.monotonic() + wait_s
+        self._client.max_response_bytes = _choose_max_bytes(schema)
+        backoff, deadline_s, doubt, wait_ends_s = Backoff(), None, "", time.monotonic() + wait_s
         cancelled = cancellation.get() or self.closed
         while not (self.closed.is_set() or cancelled.is_set()):
             reason, is_fenced, started_s = "", False, time.monotonic()
@@ -245,6 +248,24 @@ class Transport:
             self._scale = max(self._scale / 2, MIN_SCALE)
         # A long poll keeps growing back into a proxy's timeout. That is no fault while a shorter poll can avoid it.
         return logging.INFO if elapsed_s >= QUICK_LOSS_S and poll_s > 1 else logging.WARNING
+
+
+@cache
+def _choose_max_bytes(schema: type) -> int:
+    """Return the size limit for a response of this type."""
+
+    def has_list(info: inspect.Type) -> bool:
+        match info:
+            case inspect.StructType():
+                return any(has_list(field.type) for field in info.fields)
+            case inspect.UnionType():
+                return any(map(has_list, info.types))
+            case inspect.Metadata():
+                return has_list(info.type)
+            case _:
+                return isinstance(info, inspect.CollectionType)
+
+    return MAX_LIST_BYTES if has_list(inspect.type_info(schema)) else MAX_RECORD_BYTES
 
 
 def require_names(**names: str | None) -> None:

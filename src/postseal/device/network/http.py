@@ -46,6 +46,7 @@ FIRST_EXTENDED_STEP: Final = 3
 ALL_KINDS: Final = ""  # The key of the step that all requests share.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request a response normally is, except for claims.
+MAX_PROBLEM_BYTES: Final = 256 << 10  # A detail can list many projects.
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
@@ -176,6 +177,7 @@ class Session:
     on_latency: Callable[[float, float, float], object] = lambda _requested_s, _received_s, _wait_s: None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     has_hidden_limit = False  # Set if a repeat gets through after a refusal or a disconnect, until a wait fails.
+    is_nonce_removed = False  # Whether the latest response lacked the nonce. Some gateways remove unknown headers.
     _wait_failed_s = -math.inf  # When a wait for a limit last failed.
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
@@ -244,6 +246,28 @@ class Session:
 
     def check_credential(self, http: HttpClient, doubted: str, status: int) -> None:
         """Look for a credential that works, after a response that may hide the service's 401."""
+
+
+@dataclass(slots=True)
+class _Body:
+    """The progress of a response's body."""
+
+    started_s: float = 0.0
+    elapsed_s: float = 0.0  # Until the latest part.
+    received_bytes: int = 0
+    is_doubted: bool = False  # The body may be a gateway's endless stream, so its progress postpones no deadline.
+
+    def raise_if_slow(self, error: BaseException, usual_bytes: float) -> None:
+        """Raise a more exact error if the body had been arriving for a while."""
+        if self.elapsed_s < SLOW_BODY_S:
+            return
+        if self.is_doubted and self.received_bytes > usual_bytes:
+            raise responses.foreign_response(HTTPStatus.OK) from None
+        if not (self.is_doubted and isinstance(error, TimeoutError)):  # Timeouts give later requests more time.
+            size = f"{self.received_bytes / 1_000:.0f} kB in {self.elapsed_s:.0f} s"
+            advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
+            problem = f"the link is too slow: a response ended after {size}"
+            raise RequestLost(problem, advice=advice, code="link_too_slow") from None
 
 
 class HttpClient:
@@ -502,9 +526,7 @@ class HttpClient:
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
-        opened, target, raw, arriving_s = None, urlsplit(url), bytearray(), 0.0
-        # A response without the nonce may be a proxy's endless stream, so only this many bytes postpone the deadline.
-        credit_bytes = math.inf if path == CLAIM_PATH else len(body or b"") + SHORT_RESPONSE_BYTES
+        opened, target, arriving = None, urlsplit(url), _Body()
         steps = self._read_timeout_steps(method, path)
         nonce = echo = uuid4().hex
         # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
@@ -519,33 +541,29 @@ class HttpClient:
             extra_s = partial(self._read_extra_s, steps)
             if sys.platform == "win32":  # See `Connection._open_socket`.
                 opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s + extra_s())
-            with self.connection.deadline(usual_s + extra_s(), lambda: usual_s + extra_s()) as on_progress:
+
+            def limit_s() -> float:
+                return usual_s + extra_s() - (time.monotonic() - arriving.started_s if arriving.is_doubted else 0)
+
+            with self.connection.deadline(limit_s(), limit_s) as on_progress:
                 # An early response or a TLS alert may explain why the peer stopped reading.
                 with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
                     opened.request(method, target.path.rstrip("/") + path, body, headers)
                 with opened.getresponse() as response:
-                    received_s, body_started_s = system.uptime_s(), time.monotonic()
+                    received_s, arriving.started_s = system.uptime_s(), time.monotonic()
                     is_success = response.status in self.success_statuses
                     is_problem = not is_success and responses.is_problem_document(response.headers)
                     if not is_problem:  # Reject a foreign response by its head, because its body could take hours.
                         self._parse(response.status, response.headers, b"")
                         responses.check_echo(response.headers, path, echo, nonce)
-                    credit_bytes = math.inf if "postseal-nonce" in response.headers else credit_bytes
-                    while len(raw) + (response.length or 0) <= self.max_response_bytes and (
-                        part := response.read1(1 << 16)
-                    ):
-                        raw += part
-                        self._on_part(len(raw))
-                        arriving_s = time.monotonic() - body_started_s
-                        # The service's problem documents are short.
-                        on_progress(0 if is_problem or len(raw) > credit_bytes else len(part))
-                if len(raw) > self.max_response_bytes or response.length:
-                    raise http.client.IncompleteRead(b"")
+                    has_nonce = "postseal-nonce" in response.headers
+                    may_be_long = has_nonce or (path == CLAIM_PATH and self.session.is_nonce_removed)
+                    arriving.is_doubted = is_problem or not may_be_long
+                    max_bytes = MAX_PROBLEM_BYTES if is_problem else self.max_response_bytes
+                    raw = self._read_body(response, arriving, max_bytes, on_progress)
             if response.will_close or system.has_thread_bound_sockets():
                 self.connection.disconnect()
-            parsed = self._parse(
-                response.status, response.headers, responses.decompress(response, bytes(raw), self.max_response_bytes)
-            )
+            parsed = self._parse(response.status, response.headers, responses.decompress(response, raw, max_bytes))
             responses.check_echo(response.headers, path, echo, nonce)
         except BaseException as error:
             self.failed_s, self._is_throttled = time.monotonic(), _may_be_limit(error)
@@ -553,20 +571,33 @@ class HttpClient:
             self.failover.on_failure(error, was_connected=opened is not None, is_long_poll=wait_s > 0)
             if not isinstance(error, OSError | http.client.HTTPException | ValueError) or system.is_interruption(error):
                 raise
-            if arriving_s >= SLOW_BODY_S and len(raw) > credit_bytes:
-                raise responses.foreign_response(HTTPStatus.OK) from None
-            if arriving_s >= SLOW_BODY_S and len(raw) <= self.max_response_bytes:
-                raise _slow_link_error(len(raw), arriving_s) from None
+            arriving.raise_if_slow(error, math.inf if path == CLAIM_PATH else len(body or b"") + SHORT_RESPONSE_BYTES)
             raise network_error(target.netloc, error, is_connected=opened is not None, scheme=target.scheme) from None
+        self.session.is_nonce_removed = not has_nonce
         self._record_wait(steps, received_s - requested_s, usual_s, is_long_poll=wait_s > 0)
         if is_success and len(body or b"") <= SMALL_REQUEST_BYTES and self._was_undisturbed(requested_s):
             self.session.on_latency(requested_s, received_s, wait_s)
         return self._on_response(method, parsed, requested_s, received_s)
 
-    def _on_part(self, received_bytes: int) -> None:
-        if received_bytes > LARGE_BODY_BYTES:
-            self._large_until_s = math.inf
-        self.on_activity()
+    def _read_body(
+        self, response: http.client.HTTPResponse, body: _Body, max_bytes: int, on_progress: Callable[[int], None]
+    ) -> bytes:
+        """Read the body. If the head announces too much, read nothing."""
+        raw = bytearray()
+        while len(raw) + (response.length or 0) <= max_bytes:
+            if not (part := response.read1(1 << 16)):
+                if response.length:
+                    raise http.client.IncompleteRead(b"")
+                return bytes(raw)
+            raw += part
+            body.received_bytes, body.elapsed_s = len(raw), time.monotonic() - body.started_s
+            if len(raw) > LARGE_BODY_BYTES:
+                self._large_until_s = math.inf
+            self.on_activity()
+            on_progress(len(part))
+        problem = f"the response is too large for this request (over {max_bytes >> 10} KiB)"
+        advice = f"{RETRIES} check the URL, and look for a gateway or proxy that responds itself."
+        raise RequestLost(problem, advice=advice, code=ForeignResponse.code)
 
     def _was_undisturbed(self, requested_s: float) -> bool:
         """Return False if the device was suspended during the request, or a large transfer shared the link."""
@@ -622,12 +653,6 @@ class HttpClient:
 
 _clients: Final = WeakKeyDictionary[HttpClient, None]()  # A WeakSet cannot be listed while another thread adds to it.
 system.register_at_fork(after_in_child=HttpClient.after_fork)
-
-
-def _slow_link_error(received_bytes: int, arriving_s: float) -> RequestLost:
-    problem = f"the link is too slow: a response ended after {received_bytes / 1_000:.0f} kB in {arriving_s:.0f} s"
-    advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
-    return RequestLost(problem, advice=advice, code="link_too_slow")
 
 
 def _may_be_limit(outcome: object) -> bool:
