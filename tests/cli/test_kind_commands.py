@@ -101,3 +101,9 @@ def test_a_nested_change_causes_a_warning_only_if_it_narrows(on_database: Cli, a
         put(wide)
         assert "may be rejected" in put(narrow), narrow
         assert put(wide) == put({"anyOf": [wide]}) == "", wide
+
+
+def test_a_deeply_nested_schema_is_not_multiplied_by_its_indentation():
+    """Regression: a hostile service could make `kind show` print a thousand times as much as it had sent."""
+    text = '{"enum":' + "[" * 200 + "0," * 10_000 + "0" + "]" * 200 + "}"
+    assert kinds.format_schema({"schema": json.loads(text)}) == [text]

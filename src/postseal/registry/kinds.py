@@ -263,7 +263,13 @@ class KindSchema(Result):
 
 def format_schema(result: dict[str, Any]) -> list[Any]:
     """Return the lines of a result's schema, as `kind put` reads them."""
-    return json.dumps(result["schema"], indent=2).splitlines()
+    # Indentation multiplies the size of deeply nested values, which a hostile service can send.
+    parts, size = list[str](), 0
+    for part in json.JSONEncoder(indent=2).iterencode(result["schema"]):
+        if (size := size + len(part)) > 16 * MAX_SCHEMA_BYTES:
+            return [json.dumps(result["schema"], separators=(",", ":"))]
+        parts.append(part)
+    return "".join(parts).splitlines()
 
 
 @operation("GET", PATH + "/{kind}", command="kind show TENANT KIND", show=format_schema)
