@@ -188,7 +188,8 @@ def expire_markers(home: Home, age_s: float) -> None:
     """Remove the markers that are older than `age_s` seconds. No receiver may be running."""
     with suppress(OSError):
         for marker in _find_markers(home):
-            # The modification time stores the lease. On Windows, both meanings of st_ctime will do.
+            # The modification time stores the lease. On Windows, st_ctime is the creation time, and will become
+            # the last change of metadata. Either time gives the marker's age.
             if abs(time.time() - marker.stat().st_ctime) > age_s:  # pyright: ignore[reportDeprecated]
                 marker.unlink()
 
