@@ -120,6 +120,19 @@ def test_a_credential_can_be_revoked_while_commits_are_not_durable(
     assert re.search(f"{cause}, so", ran.err)
 
 
+def test_a_credential_can_be_revoked_while_other_roles_cannot_connect(
+    cli: Cli, empty: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in (on(empty) | {"POSTSEAL_ROLE_PREFIX": empty.prefix}).items():
+        monkeypatch.setenv(name, value)
+    empty.migrate()
+    enrol(empty, "d1")
+    with as_owner(empty) as owner:
+        for part in (Part.INGEST, Part.DELIVERY):
+            owner.execute(f"ALTER ROLE {empty.prefix}_{part} CONNECTION LIMIT 0".encode())
+    assert cli("credential", "revoke", "acme", "--all", "--yes").code == 0
+
+
 def test_a_change_warns_while_the_database_is_behind(on_database: Cli, access: Access) -> None:
     """Regression: a legal hold went to an old primary without a word, and was gone when the new one returned."""
     enrol(access)

@@ -383,17 +383,18 @@ def _runner(
 
 
 def _run_locally(session: Session, tenant: str | None, warn: Warn, operation: AnyOperation, request: Request) -> Any:
-    from postseal.delivery.failover import has_unrecorded_rollback  # noqa: PLC0415 - remote commands start faster
-
     async def run(access: Access) -> Any:
         async with AsyncExitStack() as stack:
             admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
             operator = Operator(admin, session.settings, session.account, tenant)
             gate = WriteGate(access.disk)
             await gate.refresh(admin)  # This logs a durability problem, which stops only new deliveries.
-            with suppress(psycopg.Error, Unavailable):  # A failure of this check must not prevent a revocation.
-                if operation.method == "POST" and await admin.transact(has_unrecorded_rollback, tenant=None):
-                    warn(WENT_BACK)
+            if operation.method == "POST":
+                from postseal.delivery.failover import has_unrecorded_rollback  # noqa: PLC0415 - reads start faster
+
+                with suppress(psycopg.Error, Unavailable):  # A failure of this check must not prevent a revocation.
+                    if await admin.transact(has_unrecorded_rollback, tenant=None):
+                        warn(WENT_BACK)
             if operation.sends:
                 from postseal.delivery.enqueue import outbox_of  # noqa: PLC0415 - other commands start faster
 
@@ -412,7 +413,8 @@ def _run_locally(session: Session, tenant: str | None, warn: Warn, operation: An
 
     may_be_first = operation.command.startswith("tenant create")
     with session.access(migrates=may_be_first, creates=may_be_first) as access:
-        access.check(needs_durability=False)
+        # Check only the roles in use. An overload of ingest must not prevent a revocation.
+        access.check((Part.ADMIN, Part.DELIVERY) if operation.sends else (Part.ADMIN,), needs_durability=False)
         return run_until_signal(run(access))
 
 

@@ -8,7 +8,7 @@ import socket
 import stat
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -96,14 +96,14 @@ class Access:
                 connection, self.prefix, self.passfile, new_passwords=new_passwords, embedded=self.disk is not None
             )
 
-    def check(self, *, needs_durability: bool = True) -> None:
+    def check(self, parts: Iterable[Part] = COMMITTING_PARTS, *, needs_durability: bool = True) -> None:
         """Raise StartupError unless the roles can log in, the schema is current and, if asked, commits are durable.
 
         Durability is checked for each role, because a role can override the server's settings.
         """
         if f"{self.prefix}_{Part.INGEST}" not in read_passwords(self.passfile):
             raise StartupError(f"{self.passfile} has no passwords of the service's roles: run `postseal migrate`")
-        for part in COMMITTING_PARTS:
+        for part in parts:
             with connect_at_startup(self.of(part)) as connection, limiting_wait(connection), connection.transaction():
                 connection.execute(SET_CATALOG_PATH)  # Needed only behind a pooler.
                 connection.execute(LIMIT_IDLE_TIME)
