@@ -69,6 +69,29 @@ def test_a_service_url_is_not_mistaken_for_the_webhook(on_database: Cli, access:
     assert "maxPending   7" in on_database(*change, "--max-pending", 7, "--webhook-url", url).text
 
 
+def test_the_credential_is_not_sent_to_a_receiver_under_test(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", "secret")
+    ran = cli("destination", "test", "acme", "apollo", "orders", "--url", "http://127.0.0.1:1/hook")
+    assert ran.code == 2
+    assert "use --service-url" in ran.err
+
+
+def test_several_dead_letters_are_redriven(on_database: Cli, access: Access):
+    recipient = new_recipient(access)
+    deliveries = [*recipient.kill(), *recipient.kill()]
+    assert on_database("dead-letter", "redrive", "acme", "apollo", *deliveries).text.count("1 redriven") == 2
+
+
+def test_a_broadcast_to_only_unknown_devices_fails(on_database: Cli, access: Access):
+    new_destination(access, "d1", mode="pull")
+    assert on_database("key", "create", "acme").code == 0
+    send = ("broadcast", "send", "acme", "apollo", "proposal-decision", json.dumps(decision()), "--device", "typo")
+    assert on_database(*send, "--device", "d1").code == 0
+    ran = on_database(*send)
+    assert ran.code == 1
+    assert "reaches no device" in ran.err
+
+
 @pytest.mark.parametrize(("code", "command"), [(Code.TLS_FAILED, "redrive"), (Code.REJECTED, "dismiss")])
 def test_a_dead_letter_is_shown_with_its_cause_and_the_next_step(
     on_database: Cli, access: Access, code: Code, command: str

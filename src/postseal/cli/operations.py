@@ -1,13 +1,14 @@
 """Builds commands from operations, and runs them on the database or on a remote service."""
 
 import os
+from argparse import ArgumentTypeError
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 from time import monotonic, sleep
-from typing import Any, Final, get_args, get_type_hints
+from typing import Any, Final, NoReturn, get_args, get_type_hints
 from uuid import uuid4
 
 import msgspec
@@ -284,13 +285,23 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
             "--wait", "Wait for the result.", dest="wait_s", metavar="SECONDS", type=Between(1, MAX_INTEGER)
         )
     if any(usage.operation.paths for usage in usages):
+        names = "--service-url"
         if "url" in options:
             description = "Short for --webhook-url. Together with --webhook-url, short for --service-url."
             yield Parameter("--url", description, dest="either_url", metavar="URL")
-        names = "--service-url" if "url" in options else "--url --service-url"
+        elif usages[0].operation.command.startswith("destination test "):
+            description = "Not allowed, because it could mean the receiver."
+            yield Parameter("--url", description, dest="either_url", metavar="URL", type=_refuse_receiver_url)
+        else:
+            names = "--url --service-url"
         yield Parameter(names, "Use this service, not the database.", dest="service_url", metavar="URL")
         description = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
         yield Parameter("--credential-file", description, metavar="FILE", type=Path)
+
+
+def _refuse_receiver_url(_url: str) -> NoReturn:
+    """A receiver that is taken for the service would get the operator's credential."""
+    raise ArgumentTypeError("the test uses the destination's own URL. To name the service, use --service-url")
 
 
 def _describe(field: Field) -> tuple[str, dict[str, Any]]:

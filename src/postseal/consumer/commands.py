@@ -498,7 +498,8 @@ def _in_thread[**P, T](
 class AsyncCommands:
     """`Commands` for asyncio. Each open request uses a thread. `results` keeps its thread between polls.
 
-    Cancelling a call aborts its long poll, but lets any other request finish. That does not cancel its command.
+    Cancelling a call aborts its long poll and drops a request that is still queued. Any other request finishes.
+    The command itself is not cancelled.
     """
 
     @hides_locals

@@ -281,6 +281,11 @@ class BroadcastToSend(Request):
         check_kind(self.kind, self.data)
 
 
+def _send_failure(result: Document) -> str | None:
+    is_in_vain = 0 < result["devices"] <= len(result["unknown"])
+    return "the broadcast reaches no device: check the names with `postseal device list`" if is_in_vain else None
+
+
 @operation(
     "POST",
     PATH,
@@ -289,6 +294,7 @@ class BroadcastToSend(Request):
     sends=True,
     errors=REASONS,
     command="broadcast send TENANT PROJECT KIND [JSON]",
+    failure=_send_failure,
 )
 async def send_broadcast(operator: Operator, request: BroadcastToSend) -> AcceptedBroadcast:
     """Send one command to many devices."""

@@ -494,7 +494,7 @@ def _format_redriven(result: Document) -> str:
     "POST",
     "/v1/admin/projects/{project}/dead-letters/{delivery}/redrive",
     errors=[Reason.CONFLICT],
-    command="dead-letter redrive TENANT PROJECT DELIVERY",
+    command="dead-letter redrive TENANT PROJECT DELIVERY...",
     show=_format_redriven,
 )
 async def redrive(operator: Operator, request: RedriveOne) -> Redriven:
