@@ -1,6 +1,7 @@
 """A project whose command or upload is stuck delays no other project's commands."""
 
 import base64
+import itertools
 import json
 import os
 import re
@@ -75,6 +76,7 @@ def test_commands_that_ran_during_a_crash_take_turns(
     for project in ("apollo", "zeus"):
         plane.deliver("sensor", project=project)
     code = """
+import itertools
 import threading
 both = threading.Barrier(2, lambda: os._exit(9))
 with Device(home).connected(lambda _: both.wait()):
@@ -442,6 +444,46 @@ def test_a_settlement_that_outlasts_an_interrupted_receive_holds_up_only_its_pro
     plane.deliver("sensor", project="mars")
     assert device.receive(lambda _: hanging_settlement.may_end.set()).handled == 2
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 3
+
+
+def delay_settlement(request: bytes, project: bytes) -> None:
+    """Give a device that wrongly does not wait for the project's settlement the time to go on."""
+    if b"/settle" in request and project in request:
+        time.sleep(0.5)
+
+
+def test_a_crashed_project_runs_after_a_slow_settlement(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: another crash lost the settlement, and a healthy project's command lost an attempt."""
+    monkeypatch.setattr(receive, "SLOW_SETTLEMENT_S", 0.0)
+    monkeypatch.setattr("postseal.device.receiving.watcher.Watcher.crashed_projects", property(lambda _: {"zeus"}))
+    plane.deliver("sensor")
+    plane.deliver("sensor", project="zeus")
+    settled = dict[str, int]()
+    with listening(between(plane.url, lambda request: delay_settlement(request, b"apollo"))) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.receive(lambda command: settled.update({command.project: plane.states("sensor").count("delivered")}))
+    assert settled == {"apollo": 0, "zeus": 1}
+
+
+def test_a_command_that_arrives_during_the_upload_is_settled_before_the_return(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(receive, "SLOW_SETTLEMENT_S", 0.0)
+    monkeypatch.setattr("postseal.device.client.UPLOAD_POLL_S", 0.01)
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.01)
+    zeus_ran, uploads = threading.Event(), itertools.count()
+
+    def intercept(request: bytes) -> None:
+        if b"POST /v1/envelopes" in request and not next(uploads):
+            plane.deliver("sensor", project="zeus")
+            zeus_ran.wait(WAIT_LIMIT_S)
+        delay_settlement(request, b"zeus")
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, intercept)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.receive(lambda command: zeus_ran.set() if command.project == "zeus" else None)
+        assert plane.states("sensor") == ["delivered"] * 2
 
 
 def test_claims_wait_for_a_settlement_that_a_gateway_keeps_refusing(device: Device):

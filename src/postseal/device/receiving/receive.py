@@ -340,6 +340,9 @@ class Receiver:
                 call.upload()
             self._wait_for_settlement(next(iter(self._settling.values())), BUSY_POLL_S)
             self._claim_and_handle(0)
+        if call.finishes_claim and not call.has_threads:  # The program may exit after this call.
+            for thread in self._settling.values():
+                thread.join()
 
     def _claim_and_handle(self, wait_s: int) -> None:
         """Claim again while the claims are full and grow, or a settlement may have freed the next command."""
@@ -511,8 +514,8 @@ class Receiver:
         return {stream.project for stream in self._outbox.streams(with_retained=True)}
 
     def _has_other_projects(self) -> bool:
-        """Whether a settlement could delay the application's commands in another project."""
-        return self._call.handler is not None and len(self._list_projects()) > 1
+        """Whether commands of other projects may run during a settlement. After a crash, they could lose it."""
+        return self._call.handler is not None and len(self._list_projects()) > 1 and not self._watcher.crashed_projects
 
     def _find_waiting_projects(self) -> set[str]:
         """Return the crashed projects while a thread runs, because another crash would interrupt that thread's command.
