@@ -283,9 +283,8 @@ def test_a_burst_starts_with_cancellations_and_then_the_oldest_call(
     assert requests == ["POST", "cancel", "GET", "POST", "POST"]
 
 
-@pytest.mark.parametrize("is_long_poll", [True, False])
-def test_only_long_polls_and_an_outage_shorten_a_turn(monkeypatch: pytest.MonkeyPatch, is_long_poll: bool):
-    """A slow service must hold the burst back. Otherwise a cancellation waits behind the burst in the service."""
+def test_slow_requests_do_not_hold_back_the_queue(monkeypatch: pytest.MonkeyPatch):
+    """Regression: with responses that took half a second, a client started only 64 requests per second."""
     monkeypatch.setattr(pacing, "MAX_STARTING", 1)
     monkeypatch.setattr(pacing, "time", clock := Mock())
     monkeypatch.setattr(pacing, "threading", Mock())
@@ -293,11 +292,11 @@ def test_only_long_polls_and_an_outage_shorten_a_turn(monkeypatch: pytest.Monkey
     clock.monotonic.return_value = 0.0
     with ExitStack() as hanging:
         for _ in range(5):
-            hanging.enter_context(pacer._queued(wake, is_long_poll=is_long_poll))
+            hanging.enter_context(pacer._queued(wake))
         for clock.monotonic.return_value in (0.5, 1.0, 1.5):
             pacer._admit()
             started.append(wake.call_count)
-    assert started == ([2, 3, 4] if is_long_poll else [1, 2, 3])
+    assert started == [2, 3, 4]
 
 
 def test_both_command_clients_have_the_same_methods():

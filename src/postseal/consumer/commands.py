@@ -197,7 +197,8 @@ class _Wait:
 class Commands:
     """Sends commands with a sender's credential. Threads and forked children may share it.
 
-    The requests of a burst start gradually: cancellations first, then those of the oldest call.
+    The requests of a burst start gradually: cancellations first, then those of the oldest call. At least 320
+    start per second. A call can therefore exceed its `wait_s` during a large burst.
     All methods raise Refused if a retry cannot help or the device's queue is full (`destination_full`).
     They raise Unavailable after retrying for `retry_for_s` seconds.
     That time begins at the first failure, so a request that hangs is retried. Each attempt can hang for 30 seconds.
@@ -307,8 +308,9 @@ class Commands:
         require_seconds(wait_s=wait_s)
         deadline_s = time.monotonic() + wait_s
         while True:
-            progress = self._request("GET", _path_of_broadcast(broadcast), _Progress)
-            statuses = {status.device: status for status in self._list(broadcast)}
+            with ranked():
+                progress = self._request("GET", _path_of_broadcast(broadcast), _Progress)
+                statuses = {status.device: status for status in self._list(broadcast)}
             for each in progress.refused:
                 state, code = (each.code, None) if each.code in ("cancelled", "expired") else ("refused", each.code)
                 statuses[each.device] = CommandStatus(
@@ -391,9 +393,8 @@ class Commands:
 
     def _request[T](self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
         """Use an idle connection, so that a long poll does not delay other threads."""
-        is_long_poll = bool(arguments.get("wait_s"))
         # An asyncio call has waited for its turn before it started this thread.
-        with nullcontext() if cancellation.get() else self._pacer.turn(is_long_poll=is_long_poll):
+        with nullcontext() if cancellation.get() else self._pacer.turn():
             # There is no lock, because a forked child could inherit it in the locked state.
             try:
                 transport = self._idle.pop()
@@ -401,7 +402,7 @@ class Commands:
                 self._transports.append(transport := self._connect())
             if self._closed.is_set():  # `close` may have missed a new connection.
                 transport.close()
-            if cancelled := cancellation.get() if is_long_poll else None:
+            if cancelled := cancellation.get() if arguments.get("wait_s") else None:
                 _long_polls[cancelled] = transport
             try:
                 return transport.call(method, path, schema, **arguments)
@@ -469,7 +470,7 @@ def _encode(document: object) -> bytes:
 
 
 def _in_thread[**P, T](
-    method: Callable[Concatenate[Commands, P], T], *, is_urgent: bool = False, is_long_poll: bool = False
+    method: Callable[Concatenate[Commands, P], T], *, is_urgent: bool = False
 ) -> Callable[Concatenate[AsyncCommands, P], Coroutine[Any, Any, T]]:
     @wraps(method)
     async def run(self: AsyncCommands, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -482,7 +483,7 @@ def _in_thread[**P, T](
         pacer = self.blocking._pacer  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
         try:
             with ranked(is_urgent=is_urgent):
-                async with pacer.async_turn(is_long_poll=is_long_poll):
+                async with pacer.async_turn():
                     return await run_in_thread(work)
         finally:
             cancelled.set()
@@ -549,10 +550,10 @@ class AsyncCommands:
                         await closed.wait()
         return status
 
-    _poll = _in_thread(Commands._poll, is_long_poll=True)  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
+    _poll = _in_thread(Commands._poll)  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
     send = _in_thread(Commands.send)
     send_many = _in_thread(Commands.send_many)
     send_all = _in_thread(Commands.send_all)
-    results = _in_thread(Commands.results, is_long_poll=True)
+    results = _in_thread(Commands.results)
     cancel = _in_thread(Commands.cancel, is_urgent=True)
     cancel_all = _in_thread(Commands.cancel_all, is_urgent=True)

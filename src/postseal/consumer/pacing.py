@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 from postseal.device.interrupts import Latch, interruptible
 
 MAX_STARTING: Final = 32
-STARTING_S: Final = 1.0  # A request counts as starting until it ends, but at most this long.
-BRIEF_S: Final = 0.1  # Replaces STARTING_S for a long poll, and during an outage, which no queue should prolong.
+STARTING_S: Final = 0.1
+"""A request counts as starting until it ends, but at most this long. So at least 320 start per second."""
 CHECK_S: Final = 0.01
 
 _rank: Final = ContextVar[float]("rank")
@@ -29,7 +29,6 @@ _numbers: Final = itertools.count()
 class _Ticket(NamedTuple):
     rank: float
     number: int  # Unique, so that sorting never compares the further fields.
-    is_long_poll: bool
     wake: Callable[[], object]
 
 
@@ -48,19 +47,18 @@ class Pacer:
         self._pid = os.getpid()
         self._waiting: list[_Ticket] = []  # sorted
         self._started_s: dict[_Ticket, float] = {}
-        self._is_stalled = False  # Whether no request has succeeded since one has exceeded STARTING_S.
         self._timer: threading.Timer | None = None
 
     @interruptible
-    def turn(self, *, is_long_poll: bool) -> Generator[None]:
+    def turn(self) -> Generator[None]:
         """Block until a request may start. Make the request inside the block."""
         may_start = Latch()
-        with self._queued(may_start.set, is_long_poll=is_long_poll):
+        with self._queued(may_start.set):
             may_start.wait()
             yield
 
     @asynccontextmanager
-    async def async_turn(self, *, is_long_poll: bool) -> AsyncGenerator[None]:
+    async def async_turn(self) -> AsyncGenerator[None]:
         """Like `turn`, but wait without a thread."""
         loop, may_start = asyncio.get_running_loop(), asyncio.Event()
 
@@ -68,20 +66,19 @@ class Pacer:
             with suppress(RuntimeError):  # The loop is closed.
                 loop.call_soon_threadsafe(may_start.set)
 
-        with self._queued(wake, is_long_poll=is_long_poll):
+        with self._queued(wake):
             await may_start.wait()
             yield
 
     @contextmanager
-    def _queued(self, wake: Callable[[], object], *, is_long_poll: bool) -> Generator[None]:
+    def _queued(self, wake: Callable[[], object]) -> Generator[None]:
         if self._pid != os.getpid():  # A forked child does not wait for its parent's calls.
             self._waiting, self._pid = [], os.getpid()
-        ticket = _Ticket(_rank.get(time.monotonic()), next(_numbers), is_long_poll, wake)
+        ticket = _Ticket(_rank.get(time.monotonic()), next(_numbers), wake)
         try:
             insort(self._waiting, ticket)
             self._admit()
             yield
-            self._is_stalled = False
         finally:
             with suppress(ValueError):
                 self._waiting.remove(ticket)
@@ -90,8 +87,7 @@ class Pacer:
 
     def _admit(self, *, has_limit: bool = True) -> None:
         for ticket, started_s in self._started_s.copy().items():
-            if time.monotonic() - started_s >= (BRIEF_S if ticket.is_long_poll or self._is_stalled else STARTING_S):
-                self._is_stalled |= not ticket.is_long_poll
+            if time.monotonic() - started_s >= STARTING_S:
                 self._started_s.pop(ticket, None)
         while (first := self._waiting[:1]) and not (has_limit and len(self._started_s) >= MAX_STARTING):
             [ticket] = first
