@@ -146,7 +146,8 @@ class Pusher:
                 # A scan may return only a few webhooks of each tenant and state, so a full page may hide more.
                 has_full_page = max(Counter((d.tenant, d.state) for d in due).values(), default=0) >= MAX_TENANT_PUSHES
                 self._has_unstarted = has_full_page or bool(unstarted)
-            # Each finished push sets `_wake`, but a scan reads all webhooks. So pause, and start from the last scan.
+            # Each finished push sets `_wake`, but a scan reads all webhooks. So pause between scans.
+            # Meanwhile, start the webhooks that the last scan found.
             pause_s = min(4 * (time.monotonic() - began_s), MIN_SCAN_GAP_S)
             scan_at_s, was_woken = time.monotonic() + pause_s, False
             while unstarted and time.monotonic() < scan_at_s:

@@ -204,7 +204,8 @@ WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = cur
 # A transaction with an intent of this tenant holds its `intent_lock`, whatever has become of its login since.
 #
 # A prepared transaction also counts if it has written to our schema in another way. Its role proves nothing, because
-# PostgreSQL records only the last one. The `intent_lock` of any tenant does prove that `may_enqueue` checks its login.
+# PostgreSQL records only the last one. It does not count if it wrote only intents and holds the `intent_lock` of
+# another tenant, because `may_enqueue` has then checked each of its rows.
 WRITING_TRANSACTIONS: LiteralString = """
 WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted), keys AS (
     SELECT classid::bigint << 32 | objid::bigint FROM locks

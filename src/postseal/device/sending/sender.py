@@ -68,8 +68,8 @@ MAX_STALLED_PASSES: Final = 3  # A project pauses after more immediate retries i
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
 EVENTS_CLOSED: Final = (
-    "this device cannot resend %d events at or below the replay floor. The service can have lost them only if an"
-    " operator raised the floor after the loss. In that case, look for them in the feed, and in the archive if the"
+    "this device cannot resend %d events at or below the replay floor. They are missing only if the service lost data"
+    " and an operator then raised the floor. In that case, look for them in the feed, and in the archive if the"
     " service has one"
 )
 BLOCKED: Final = {
