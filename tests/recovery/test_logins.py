@@ -264,16 +264,23 @@ async def test_a_prepared_intent_stops_only_its_own_tenant(target: Access, monke
     target.migrate()
     await number_cell(target, 1)
     with own_server() as server:
-        execute(access := server.access, "ALTER SYSTEM SET max_prepared_transactions = 1")
+        execute(access := server.access, "ALTER SYSTEM SET max_prepared_transactions = 2")
         for tenant in ("acme", "umbra", "zenith"):
             new_tenant(access, tenant)
         server.stop()
         server.start()
         with new_application(access) as application:
             application.allow(tenant="umbra")
-            with application.connect() as connection:
+            with application.connect() as connection:  # This transaction keeps only the lock of a sequence.
+                connection.execute("SAVEPOINT s")
+                connection.execute(*new_intent(tenant="umbra").psycopg())
+                connection.execute("ROLLBACK TO s; PREPARE TRANSACTION 'empty'")
+            with application.connect() as connection:  # This transaction also has predicate locks.
+                connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
                 connection.execute(*new_intent(tenant="umbra").psycopg())
                 connection.execute("SET LOCAL ROLE postseal_enqueue; PREPARE TRANSACTION 'order'")
+            async with open_cell(access, "zenith") as cell:
+                assert await fences.drain(cell) is None
             await disallow(access, application.login, "umbra")
         server.stop()
         server.start()
@@ -353,12 +360,15 @@ async def test_the_wait_for_a_transaction_continues_after_its_role_is_dropped(
 @pytest.mark.anyio
 async def test_a_session_that_keeps_a_login_locked_is_named(access: Access, application: Application):
     """A login keeps the lock of `may_enqueue` if it terminates its session there and does not read the error."""
-    with psycopg.connect(access.owner) as holder:
+    with psycopg.connect(access.owner) as holder, application.connect() as harmless:
+        harmless.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        harmless.execute(*new_intent().psycopg())
         holder.execute("SELECT FROM postseal.enqueue_logins FOR KEY SHARE")
         advice = f"session {holder.info.backend_pid} of {holder.info.user}.* pg_terminate_backend"
         for change in (disallow, allow):
-            with pytest.raises(AdminError, match=advice):
+            with pytest.raises(AdminError, match=advice) as refused:
                 await change(access, application.login)
+            assert f"session {harmless.info.backend_pid} " not in str(refused.value)
     await disallow(access, application.login)
 
 

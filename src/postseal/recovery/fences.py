@@ -223,10 +223,12 @@ WHERE own.locktype = 'transactionid' AND (
     intent_lock(%(tenant)s, own.transactionid) IN (TABLE keys)
     OR p.gid IS NOT NULL AND EXISTS (
         SELECT FROM locks l JOIN pg_class c ON c.oid = l.relation AND c.relnamespace = 'postseal'::regnamespace
-        WHERE l.virtualtransaction = own.virtualtransaction AND l.mode <> 'AccessShareLock' AND (
-            c.relkind = 'r' AND c.relname <> 'intents'
-            OR NOT EXISTS (SELECT FROM tenants t WHERE intent_lock(t.tenant, p.transaction) IN (TABLE keys))
-        )
+        WHERE l.virtualtransaction = own.virtualtransaction AND c.relkind = 'r'
+          AND l.mode NOT IN ('AccessShareLock', 'SIReadLock')
+          AND (
+              c.relname <> 'intents'
+              OR NOT EXISTS (SELECT FROM tenants t WHERE intent_lock(t.tenant, p.transaction) IN (TABLE keys))
+          )
     )
 )
 """

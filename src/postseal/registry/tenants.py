@@ -183,7 +183,8 @@ VALUES (%(login)s, %(tenant)s, %(projects)s, to_regrole(quote_ident(%(login)s)))
 LOCK_HOLDERS: LiteralString = """
 SELECT DISTINCT format('session %s of %s', l.pid, pg_get_userbyid(a.usesysid))
 FROM pg_locks l JOIN pg_stat_get_activity(NULL) a USING (pid) JOIN pg_database d ON d.oid = l.database
-WHERE d.datname = current_database() AND l.relation = 'enqueue_logins'::regclass AND l.mode <> 'AccessShareLock'
+WHERE d.datname = current_database() AND l.relation = 'enqueue_logins'::regclass
+  AND l.mode NOT IN ('AccessShareLock', 'SIReadLock')
 ORDER BY 1 LIMIT 10
 """
 
