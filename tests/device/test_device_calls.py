@@ -118,6 +118,7 @@ def test_the_body_of_a_foreign_response_is_not_awaited(client_class: type[HttpCl
         pytest.param(100, 500, True, nullcontext(), id="shared upload"),
         pytest.param(100, 0, False, pytest.raises(TimeoutError), id="slow link"),
         pytest.param(0, 3_000, False, pytest.raises(TimeoutError), id="silent on a busy link"),
+        pytest.param(1, 3_000, False, pytest.raises(TimeoutError), id="trickle on a busy link"),
         pytest.param(3_000, 0, False, pytest.raises(TimeoutError), id="endless head"),
     ],
 )

@@ -36,6 +36,7 @@ TLS_CACHE_S: Final = 10.0  # Changed CA certificates apply to new connections af
 MAX_IDLE_S: Final = 15.0  # A NAT may silently forget a connection that has been idle for longer.
 LIMITED_REUSE_S: Final = 600.0  # How long connections carry fewer requests after a reused one has timed out.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within 30 s.
+MAX_CREDIT_FACTOR: Final = 32  # With this factor, a small TCP segment on a busy link earns almost 30 s.
 MAX_UNREPORTED_BYTES: Final = 32_768  # Progress outside the body: a head and a TLS record. An endless head times out.
 TCP_INFO: Final = struct.Struct("120xQQ")  # Linux's `tcpi_bytes_acked` and `tcpi_bytes_received`.
 TCP_MIN_RTT: Final = struct.Struct("148xI")  # Linux's `tcpi_min_rtt`, in microseconds.
@@ -214,16 +215,16 @@ class Connection:
         """Abort the block after `timeout_s`. A socket timeout would restart with every byte.
 
         Parallel requests share the link. Whenever this request makes progress, the bytes of all requests postpone its
-        deadline, at MIN_BYTES_PER_S. A silent request therefore times out, however busy the others are.
+        deadline, at MIN_BYTES_PER_S. They count for at most MAX_CREDIT_FACTOR times its own bytes, so a silent or
+        trickling request times out, however busy the others are.
         The yielded function reports bytes of the body. The kernel also shows uploads and incomplete TLS records.
         A suspension during the block sets `was_suspended`. The remaining time never exceeds `limit_s()`.
         """
         started_s, has_ended = time.monotonic(), threading.Event()
         self.busy_until_s = deadline_s = started_s + timeout_s
-        self.link_s, self._awake_s = 0.0, system.uptime_s()
+        self.link_s, self._awake_s, lock = 0.0, system.uptime_s(), threading.Lock()
         start_sent, start_received = self._count_bytes()
-        last_sent = start_sent
-        body_bytes, own_bytes, credited_bytes, lock = 0, 0, Connection._total_bytes, threading.Lock()
+        last_sent, body_bytes, own_bytes, credited_bytes = start_sent, 0, 0, Connection._total_bytes
 
         def on_progress(count: int) -> None:
             nonlocal deadline_s, body_bytes, own_bytes, credited_bytes, last_sent
@@ -238,8 +239,9 @@ class Connection:
                 if new_bytes > 0 and (now_s := time.monotonic()) < deadline_s:
                     own_bytes += new_bytes
                     Connection._total_bytes += new_bytes
-                    link_bytes, credited_bytes = Connection._total_bytes - credited_bytes, Connection._total_bytes
-                    self.busy_until_s = deadline_s = min(deadline_s + link_bytes / MIN_BYTES_PER_S, now_s + timeout_s)
+                    credit = min(Connection._total_bytes - credited_bytes, MAX_CREDIT_FACTOR * new_bytes)
+                    credited_bytes = Connection._total_bytes
+                    self.busy_until_s = deadline_s = min(deadline_s + credit / MIN_BYTES_PER_S, now_s + timeout_s)
 
         def watch() -> None:
             nonlocal timeout_s, deadline_s
