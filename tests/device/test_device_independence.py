@@ -446,6 +446,20 @@ def test_a_settlement_that_outlasts_an_interrupted_receive_holds_up_only_its_pro
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 3
 
 
+@pytest.mark.usefixtures("late_results")
+def test_a_block_that_abandons_a_settlement_says_so(
+    plane: Plane, device: Device, hanging_settlement: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.0)
+    with device.connected(print):
+        assert hanging_settlement.hangs.wait(WAIT_LIMIT_S)
+    assert "settling in apollo" in [each.subject for each in device.status().conditions]
+    hanging_settlement.may_end.set()
+    device.receive(print)
+    assert plane.states("sensor") == ["delivered"] * 2
+    assert "settling in apollo" not in [each.subject for each in device.status().conditions]
+
+
 def delay_settlement(request: bytes, project: bytes) -> None:
     """Give a device that wrongly does not wait for the project's settlement the time to go on."""
     if b"/settle" in request and project in request:

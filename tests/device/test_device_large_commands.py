@@ -75,6 +75,66 @@ def test_the_download_of_a_large_command_delays_no_other_project(
 
 
 @pytest.mark.usefixtures("small_claims")
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_the_end_of_another_block_stops_neither_downloads_nor_claims(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, has_handler: bool
+):
+    monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 600)
+    may_end, downloads, handled = threading.Event(), list[bytes](), list[str]()
+
+    def stall_apollo(request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' in response and b"apollo" in response:
+            downloads.append(request)
+            may_end.wait(2 * WAIT_LIMIT_S)
+        return response
+
+    def handle(command: Command) -> None:
+        handled.append(command.project)
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(stall_apollo), device.connected(handle):
+        try:
+            until(lambda: bool(downloads))
+            [download] = device._workers.receiver._call.downloads.values()
+            with device.connected(handle if has_handler else None):
+                pass
+            assert not download.connection.is_closed
+            assert device._workers.receiver._call.may_claim
+            plane.deliver("sensor", project="zeus")
+            until(lambda: handled == ["zeus"])
+        finally:
+            may_end.set()
+        until(lambda: handled == ["zeus", "apollo"])
+    assert len(downloads) == 1
+
+
+def test_after_an_abandoned_claim_a_hanging_small_command_delays_no_other_project(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """Each short run ended before its claim timed out, and the next run claimed the same command first."""
+    monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 600)
+    monkeypatch.setattr(receive, "DOWNLOAD_POLL_S", 0)
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.05)
+    may_end, handled = threading.Event(), list[str]()
+
+    def stall_apollo(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' in response and b"apollo" in response:
+            plane.deliver("sensor", project="zeus")
+            may_end.wait(2 * WAIT_LIMIT_S)
+        return response
+
+    plane.deliver("sensor", project="apollo")
+    device._workers.receiver.report_interruption("a `connected()` block ended")
+    with proxy(stall_apollo), device.connected(lambda command: handled.append(command.project)):
+        try:
+            until(lambda: handled == ["zeus"], within_s=15)
+        finally:
+            may_end.set()
+        until(lambda: plane.states("sensor") == ["delivered"] * 2)
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2
+
+
+@pytest.mark.usefixtures("small_claims")
 def test_a_blocked_download_is_reported_while_it_is_repeated(
     plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):

@@ -148,7 +148,7 @@ class Background:
             return self._started_s + FIRST_CLAIM_WAIT_S if has_response and not has_raised else self._started_s
 
         def has_first_commands() -> bool:
-            return self.served.is_set() and (has_raised or not workers().receiver.finish_downloads())
+            return self.served.is_set() and (has_raised or not workers().receiver.finish_downloads(self.draining))
 
         thread, workers, until_s = self.receiver, self._workers, active_s + SHUTDOWN_GRACE_S
         while _is_running(thread) and not has_first_commands():
@@ -163,7 +163,8 @@ class Background:
             active_s = time.monotonic()
         if self.served.is_set():  # The commands must still be settled.
             until_s = max(self._find_deadline_s(active_s), limit_s())
-        _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s)
+        on_late = workers().receiver.report_abandoned_settlements
+        _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s, on_late)
         if thread and self.pid == os.getpid():  # A forked child must leave the commands to its parent.
             workers().receiver.release_missing(is_call_abandoned=_is_running(thread))
         return active_s

@@ -122,6 +122,7 @@ class Receiver:
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self._settling: dict[str, threading.Thread] = {}  # Slow settlements of calls without threads, by project.
+        self._has_received = False  # Whether a command has arrived since the start or the last abandoned call.
         self.delay = Delay(home.conditions)
         self._settlements = Settlements(self._claims, http, home)
         self._call, self._dispatcher = _Call(), Dispatcher(home, store, outbox, results, self._keys)
@@ -189,6 +190,7 @@ class Receiver:
 
     def report_interruption(self, cause: str) -> None:
         """Report an abandoned call. A short run may end before any request times out, and would leave no condition."""
+        self._has_received = False
         if is_waiting_for_keyring(self._call.thread_id):
             text = f"receiving: {cause} while it waited for the system's keyring"
             self._conditions.report("claiming", "interrupted", text, KEYRING_ADVICE)
@@ -237,15 +239,26 @@ class Receiver:
         self._left_to_application, self._claims.size = set(skip), 1
         return self.receive(None, wait_s=0, stop=stop).handled > 0
 
-    def finish_downloads(self) -> bool:
-        """Make no new claim in this call. Return whether commands that a claim has omitted are still to start."""
+    def finish_downloads(self, stop: threading.Event) -> bool:
+        """Make no new claim in the call that `stop` ends. Return whether it has omitted commands still to start."""
+        if self._claims.stop is not stop:  # The call belongs to another `connected()` block.
+            return False
         self._call.may_claim = False
         return bool(self._call.omitted)
 
     def abort_downloads(self) -> None:
-        """End the downloads in the projects' threads. The caller has set `stop`."""
-        for http in self._call.downloads.copy().values():
-            http.close()
+        """End the downloads in the projects' threads if their call was stopped. Another block's call goes on."""
+        if self._claims.stop.is_set():
+            for http in self._call.downloads.copy().values():
+                http.close()
+
+    def report_abandoned_settlements(self) -> None:
+        """Report the settlements that a stop is about to abort. Otherwise short runs would leave no condition."""
+        if self._claims.stop.is_set():
+            for project in self._settlements.connections.copy():
+                if (subject := f"settling in {project}") not in self._conditions.logged:
+                    text = f"{subject}: a `connected()` block ended while it waited for the service"
+                    self._conditions.report(subject, "interrupted", text, INTERRUPTED_ADVICE)
 
     def find_connection(self) -> HttpClient | None:
         """Return a connection that one of the projects' threads is using."""
@@ -413,6 +426,7 @@ class Receiver:
 
     def _clear_failure(self, claim: Claim) -> None:
         """Clear the `receiving` condition as soon as a valid command arrives, without waiting for the handlers."""
+        self._has_received = True
         if self._conditions.get("receiving") and not self._keys.is_damaged(claim.items[0]):
             self._conditions.clear("receiving")
 
@@ -464,6 +478,9 @@ class Receiver:
                 wait_s = min(wait_s, SHARED_WAIT_S)
                 # A rate limit might admit the claim, but not the download.
                 selection["omitLarge"] = uptime_s() > self._http.session.throttled_s + SHORT_POLLS_S
+                # An earlier run has abandoned its claim, perhaps because one project's command hangs. So omit them all.
+                if selection["omitLarge"] and not self._has_received and self._conditions.get("claiming"):
+                    selection["maxBytes"] = 1
                 self._http.max_timeout_s = SHARED_TIMEOUT_S + 2 * self._http.latency_s
             claim = self._claims.claim(selection, wait_s)
         finally:
