@@ -5,6 +5,7 @@ import select
 import signal
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
@@ -585,6 +586,20 @@ def test_a_silent_hang_up_during_an_upload_is_described_in_words():
         pytest.raises(RequestLost, match="it closed the connection without a response"),
     ):
         client.request("POST", "/", bytes(32 << 20), {}, 0)
+
+
+def test_an_interrupt_as_a_deadline_starts_leaves_no_watcher(monkeypatch: pytest.MonkeyPatch):
+    """The watcher would cut a later request."""
+    watchers, start_timer = list[threading.Thread](), system.start_timer
+
+    def start_then_interrupt(*arguments: Any) -> None:
+        watchers.append(start_timer(*arguments))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(system, "start_timer", start_then_interrupt)
+    with pytest.raises(KeyboardInterrupt), Connection(None).deadline(3_600):
+        pass
+    until(lambda: not watchers[0].is_alive(), within_s=10)
 
 
 def test_a_closed_connection_may_be_a_rate_limit():

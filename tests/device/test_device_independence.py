@@ -460,6 +460,69 @@ def test_a_block_that_abandons_a_settlement_says_so(
     assert "settling in apollo" not in [each.subject for each in device.status().conditions]
 
 
+def test_a_block_that_abandons_a_later_claim_says_so(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.0)
+    has_run, hangs, may_end = threading.Event(), threading.Event(), threading.Event()
+
+    def hang(request: bytes) -> None:
+        if b"/claim" in request and has_run.is_set() and not hangs.is_set():
+            hangs.set()
+            may_end.wait(600)
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(lambda _: has_run.set()):
+            assert hangs.wait(WAIT_LIMIT_S)
+        may_end.set()
+    assert "claiming" in [each.subject for each in device.status().conditions]
+
+
+def test_a_block_that_loses_the_race_for_the_lock_reports_no_fault(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.5)
+    plane.deliver("sensor")
+    is_handling, may_return = threading.Event(), threading.Event()
+
+    def handle(_command: Command) -> None:
+        is_handling.set()
+        may_return.wait(600)
+
+    with device.connected(handle):
+        assert is_handling.wait(WAIT_LIMIT_S)
+        with monkeypatch.context() as patched:
+            patched.setattr(type(device._home), "is_locked", lambda *_: False)  # As if both blocks started together.
+            with device.connected(handle):
+                pass
+        may_return.set()
+        assert "claiming" not in [each.subject for each in device.status().conditions]
+
+
+def test_a_receive_that_is_stopped_during_an_upload_says_so(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    hangs, may_end = threading.Event(), threading.Event()
+
+    def hang(request: bytes) -> None:
+        if b"POST /v1/envelopes" in request:
+            hangs.set()
+            may_end.wait(600)
+
+    def interrupt(*_arguments: object, **_options: object) -> None:
+        hangs.wait(WAIT_LIMIT_S)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Device, "_receive_until", interrupt)
+    plane.deliver("sensor")
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(KeyboardInterrupt):
+            device.receive(print)
+        may_end.set()
+    assert [(each.subject, each.code) for each in device.status().conditions] == [("sending", "interrupted")]
+
+
 def delay_settlement(request: bytes, project: bytes) -> None:
     """Give a device that wrongly does not wait for the project's settlement the time to go on."""
     if b"/settle" in request and project in request:

@@ -16,6 +16,7 @@ from postseal.device.network.http import Backoff, HttpClient
 from postseal.device.receiving.claims import MAX_WAIT_S
 from postseal.device.receiving.commands import Command, Handlers, call_handler
 from postseal.device.receiving.dispatch import ReceiveReport
+from postseal.device.receiving.receive import BLOCK_ENDED
 from postseal.device.sending.outbox import Outbox
 from postseal.device.storage.locks import HomeReplaced
 from postseal.device.storage.store import Store
@@ -148,12 +149,14 @@ class Background:
             return self._started_s + FIRST_CLAIM_WAIT_S if has_response and not has_raised else self._started_s
 
         def has_first_commands() -> bool:
-            return self.served.is_set() and (has_raised or not workers().receiver.finish_downloads(self.draining))
+            if workers().receiver.is_serving_other(self.draining):
+                return True
+            return self.served.is_set() and (has_raised or not workers().receiver.finish_downloads())
 
         thread, workers, until_s = self.receiver, self._workers, active_s + SHUTDOWN_GRACE_S
         while _is_running(thread) and not has_first_commands():
             if time.monotonic() > max(until_s, limit_s()):
-                workers().receiver.report_interruption("a `connected()` block ended")
+                workers().receiver.report_interruption(BLOCK_ENDED)
                 break
             _wait_for(thread)
         self.draining.set()
@@ -163,7 +166,7 @@ class Background:
             active_s = time.monotonic()
         if self.served.is_set():  # The commands must still be settled.
             until_s = max(self._find_deadline_s(active_s), limit_s())
-        on_late = workers().receiver.report_abandoned_settlements
+        on_late = workers().receiver.report_abandoned_requests
         _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s, on_late)
         if thread and self.pid == os.getpid():  # A forked child must leave the commands to its parent.
             workers().receiver.release_missing(is_call_abandoned=_is_running(thread))

@@ -354,10 +354,13 @@ class Device:
                 failure = error
             if thread and self._receive_until(has_ended, handler, report, has_claimed=report.claimed > claimed):
                 failure = None
-        except BaseException:
+        except BaseException as error:
+            was_uploading = thread and not has_ended.is_set()
             stop.set()
             if thread:  # The sync ends at once, but its thread may still wait for the upkeep.
                 thread.join(background.SHUTDOWN_GRACE_S)
+            if was_uploading and system.is_interruption(error):
+                self._report_interruption()
             raise
         if errors:
             raise errors[0]
@@ -400,6 +403,7 @@ class Device:
 
         Leaving the block waits for the handlers, and a few seconds for pending events. A short block also waits for
         its first claim, so that a waiting command runs. After an exception, no further command starts.
+        Of several blocks, only one receives. When it ends, the next takes over after its handlers have returned.
         Forked children get no threads. A thread that a handler starts needs `daemon=False` to finish before the exit.
         In asyncio, use `async with`: a plain `with` hangs if a handler waits for the loop. Handlers run in threads.
         Raises DeviceError if the process cannot start a thread or open a file, if the device is closed, or if another

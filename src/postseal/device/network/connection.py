@@ -220,7 +220,7 @@ class Connection:
         The yielded function reports bytes of the body. The kernel also shows uploads and incomplete TLS records.
         A suspension during the block sets `was_suspended`. The remaining time never exceeds `limit_s()`.
         """
-        started_s, has_ended = time.monotonic(), threading.Event()
+        started_s, has_ended, watcher = time.monotonic(), threading.Event(), None
         self.busy_until_s = deadline_s = started_s + timeout_s
         self.link_s, self._awake_s, lock = 0.0, system.uptime_s(), threading.Lock()
         start_sent, start_received = self._count_bytes()
@@ -255,8 +255,8 @@ class Connection:
                     self._shut_down_socket()
                     return
 
-        watcher = system.start_timer(0, watch)
         try:
+            watcher = system.start_timer(0, watch)  # After an interrupt in this call, the watcher must end too.
             with system.blocking_sigpipe():  # All reads and writes have a deadline.
                 yield on_progress
         except OSError, http.client.HTTPException, RequestLost:
@@ -266,7 +266,7 @@ class Connection:
             has_ended.set()
             self.busy_until_s = time.monotonic()
             self._detect_suspension()  # This thread may resume before the watcher.
-            if time.monotonic() >= deadline_s:
+            if watcher and time.monotonic() >= deadline_s:
                 watcher.join()  # The watcher must not shut down the socket of the next request.
         if time.monotonic() >= deadline_s:
             if self._requests > 1 and not self.was_suspended:  # Some firewalls stall a connection after a few kB.

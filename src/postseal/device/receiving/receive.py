@@ -73,6 +73,7 @@ SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several pr
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
 BLOCKED_ADVICE: Final = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
+BLOCK_ENDED: Final = "a `connected()` block ended"
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
     " A large command on a slow link can need ten minutes."
@@ -239,10 +240,12 @@ class Receiver:
         self._left_to_application, self._claims.size = set(skip), 1
         return self.receive(None, wait_s=0, stop=stop).handled > 0
 
-    def finish_downloads(self, stop: threading.Event) -> bool:
-        """Make no new claim in the call that `stop` ends. Return whether it has omitted commands still to start."""
-        if self._claims.stop is not stop:  # The call belongs to another `connected()` block.
-            return False
+    def is_serving_other(self, stop: threading.Event) -> bool:
+        """Whether a call is running that `stop` does not end, such as the call of another `connected()` block."""
+        return self._call.thread_id is not None and self._claims.stop is not stop
+
+    def finish_downloads(self) -> bool:
+        """Make no new claim in this call. Return whether commands that a claim has omitted are still to start."""
         self._call.may_claim = False
         return bool(self._call.omitted)
 
@@ -252,13 +255,16 @@ class Receiver:
             for http in self._call.downloads.copy().values():
                 http.close()
 
-    def report_abandoned_settlements(self) -> None:
-        """Report the settlements that a stop is about to abort. Otherwise short runs would leave no condition."""
-        if self._claims.stop.is_set():
-            for project in self._settlements.connections.copy():
-                if (subject := f"settling in {project}") not in self._conditions.logged:
-                    text = f"{subject}: a `connected()` block ended while it waited for the service"
-                    self._conditions.report(subject, "interrupted", text, INTERRUPTED_ADVICE)
+    def report_abandoned_requests(self) -> None:
+        """Report the requests that a stop is about to abort. Otherwise short runs would leave no condition."""
+        if not self._claims.stop.is_set():
+            return
+        if 0 < self._claims.poll_ends_s <= uptime_s():  # A claim is in flight, and it does not wait for a command.
+            self.report_interruption(BLOCK_ENDED)
+        for project in self._settlements.connections.copy():
+            if (subject := f"settling in {project}") not in self._conditions.logged:
+                text = f"{subject}: {BLOCK_ENDED} while it waited for the service"
+                self._conditions.report(subject, "interrupted", text, INTERRUPTED_ADVICE)
 
     def find_connection(self) -> HttpClient | None:
         """Return a connection that one of the projects' threads is using."""
