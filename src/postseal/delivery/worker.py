@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
+from http import HTTPStatus
 from math import inf
 from typing import Self
 from urllib.parse import urlsplit
@@ -530,8 +531,10 @@ class Worker:
             push.paused_until_s, push.is_first_pause = self._clock() + pause.seconds, pause.is_first
 
     def _mark_stall(self, result: AttemptResult, stalls_before: int) -> AttemptResult:
-        """Mark a missing response as our fault if the process was frozen during the push."""
-        is_ours = result.code and not result.status and self._count_stalls() > stalls_before
+        """Mark a missing response or a 408 as our fault if the process was frozen during the push."""
+        is_ours = (
+            result.code and result.status in (None, HTTPStatus.REQUEST_TIMEOUT) and self._count_stalls() > stalls_before
+        )
         return msgspec.structs.replace(result, ours=True) if is_ours else result
 
     async def _send(self, lease: Lease, request: PushRequest) -> AttemptResult:

@@ -328,11 +328,11 @@ async def test_a_destination_is_slow_while_its_push_hangs(
         await until_async(lambda: not one._concurrency.quick["acme"])
 
 
-@pytest.mark.parametrize("code", [Code.SEND_TIMEOUT, Code.CONNECT_TIMEOUT, None])
+@pytest.mark.parametrize("code", [Code.SEND_TIMEOUT, Code.CONNECT_TIMEOUT, Code.STATUS_4XX, None])
 async def test_a_timeout_in_a_frozen_worker_costs_no_attempt(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, code: Code | None
 ):
-    """Without a code, the batch times out."""
+    """Without a code, the batch times out. A receiver responds with 408 if a new connection stays silent."""
     monkeypatch.setattr(worker, "STALL_S", 0.04, raising=False)
 
     async def freeze(_request: object) -> AttemptResult:
@@ -340,7 +340,7 @@ async def test_a_timeout_in_a_frozen_worker_costs_no_attempt(
         if code is None:
             time_out_batches(one)
             await asyncio.Event().wait()
-        return AttemptResult(code)
+        return AttemptResult(code, status=408 if code is Code.STATUS_4XX else None)
 
     make_destination(access, queued=1, limit=1)
     async with make_worker(database, FakeSender(freeze), stop_grace_s=0.0) as one:
