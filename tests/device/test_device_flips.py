@@ -454,7 +454,17 @@ def crash_and_repair(home: Path, folder: Path, rng: Random) -> None:
                 assert database.execute("SELECT next FROM streams").fetchone() == (device.outbox.streams()[0].next,)
 
 
-@pytest.mark.parametrize("case", [0, 12, 26, 29, pytest.param("267683735 85", id="lost drop")])
+@pytest.mark.parametrize(
+    "case",
+    [
+        0,
+        12,
+        26,
+        29,
+        pytest.param("267683735 85", id="lost drop"),
+        pytest.param("2827574926 59", id="lost drop and rejection"),
+    ],
+)
 def test_a_repair_keeps_every_row_whose_newest_copy_is_intact(home: Path, tmp_path: Path, case: int | str):
     crash_and_repair(home, tmp_path, Random(case))
 

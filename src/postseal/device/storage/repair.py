@@ -567,8 +567,6 @@ def _summarise_streams(
     database: sqlite3.Connection, snapshot: Snapshot, file_streams: list[Row], *, is_in_doubt: bool
 ) -> dict[str, _Stream]:
     """Decide by project which events to take from the other versions of the pages."""
-    count = "SELECT project, count(*) FROM events WHERE state = 'rejected' GROUP BY project"
-    found: dict[str, int] = dict(database.execute(count).fetchall())
     versions = (select_all(database, "streams"), snapshot.get("streams", []), file_streams)
     copied_rows, saved_rows, file_rows = ({row["project"]: row for row in rows} for rows in versions)
     streams = dict[str, _Stream]()
@@ -581,9 +579,9 @@ def _summarise_streams(
         streams[project] = _Stream(
             # A user can drop every event of a project that the device has left.
             wants_events=saved["open"] and (is_in_doubt or is_file_current),
-            # If the WAL is in doubt, the copied events may include dropped ones, so their count proves nothing.
-            # The WAL can also lose a drop unnoticed. `found` then counts the dropped event, but the snapshot does not.
-            wants_rejected=max(saved["rejected"], copied["rejected"]) > (0 if is_in_doubt else found.get(project, 0)),
+            # The number of copied events proves nothing, because the WAL can lose a drop and a rejection unnoticed.
+            # In doubt, restoring a dropped event is better than losing a rejected one.
+            wants_rejected=max(saved["rejected"], copied["rejected"]) > 0,
             contiguous=max(saved["contiguous"], copied["contiguous"]),
         )
     return streams
