@@ -245,5 +245,5 @@ def test_healthy_device_reports_no_problems():
 )
 def test_names_after_a_device_command_point_to_the_operators_command(machine: Machine, line: str, meant: str | None):
     ran = machine(*line.split())
-    assert (ran.code, "unrecognized arguments" in ran.err) == (2, True)
+    assert (ran.code, ("unrecognized arguments" if meant else "Did you mean --json?") in ran.err) == (2, True)
     assert f"`postseal {meant}`" in ran.err if meant else "operator" not in ran.err
