@@ -463,6 +463,7 @@ def crash_and_repair(home: Path, folder: Path, rng: Random) -> None:
         29,
         pytest.param("267683735 85", id="lost drop"),
         pytest.param("2827574926 59", id="lost drop and rejection"),
+        pytest.param("2192446126 85", id="salts of the header and the first frame damaged"),
     ],
 )
 def test_a_repair_keeps_every_row_whose_newest_copy_is_intact(home: Path, tmp_path: Path, case: int | str):

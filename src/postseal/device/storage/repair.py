@@ -21,6 +21,7 @@ import sqlite3
 import struct
 import time
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 from itertools import chain, takewhile
@@ -457,7 +458,8 @@ def _vote_on_salt(frames: list[_Frame], header_salt: bytes) -> bytes | None:
         if frame.is_valid:
             votes = [each.salt for each in takewhile(lambda each: each.is_valid, frames[first:])]
             votes.append(frames[first - 1].salt if first else header_salt)  # The run is linked to this checksum too.
-            return max(votes, key=votes.count)
+            totals = Counter(each.salt for each in frames)  # Stale frames may be the majority, so this only ends a tie.
+            return max(votes, key=lambda salt: (votes.count(salt), totals[salt]))
     return None
 
 
