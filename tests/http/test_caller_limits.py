@@ -214,9 +214,11 @@ def test_data_that_is_slow_to_encode_costs_more(publisher: Publisher, monkeypatc
     assert publisher.send().status == 429
 
 
-def add_kind(publisher: Publisher) -> str:
-    """Add a custom kind without members, and return its name."""
-    body = {"schema": infer_schema([{"kind": "jobs.run"}])}
+def add_kind(publisher: Publisher, max_items: int = 10_000) -> str:
+    """Add a custom kind that requires no members, and return its name."""
+    schema = infer_schema([{"kind": "jobs.run"}])
+    schema["properties"]["steps"] = {"type": "array", "maxItems": max_items, "items": {"type": "boolean"}}
+    body = {"schema": schema}
     assert publisher.post("/v1/admin/kinds", body, credential=publisher.credential("operator")).status == 200
     return "jobs.run"
 
@@ -228,11 +230,15 @@ def test_a_slow_schema_costs_only_its_sender_more(publisher: Publisher, monkeypa
     assert publisher.send(credential=publisher.credential("sender")).status == 201
 
 
-def test_a_slow_schema_makes_a_small_event_cost_more(publisher: Publisher, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("max_items", "status"), [(10_000, 429), (500, 201)])
+def test_a_small_event_costs_its_time_only_if_its_schema_can_be_slow(
+    publisher: Publisher, monkeypatch: pytest.MonkeyPatch, max_items: int, status: int
+) -> None:
     device = enrol(publisher.site.access, tenant=publisher.tenant)
-    message = post(device.token.reveal(), device.envelope(1, data={"kind": add_kind(publisher)}))
+    data = {"kind": add_kind(publisher, max_items)}
+    messages = [post(device.token.reveal(), device.envelope(sequence, data=data)) for sequence in (1, 2)]
     monkeypatch.setattr(time, "thread_time", partial(next, itertools.count(step=10)))
-    assert [publisher.site.ask(message).status for _ in range(2)] == [201, 429]
+    assert [publisher.site.ask(message).status for message in messages] == [201, status]
 
 
 @pytest.mark.parametrize("path", ["events", "streams/pump/envelopes"])

@@ -302,7 +302,10 @@ class Inbox:
 
         def apply(kinds: Kinds) -> Refused | None:
             try:
-                self._run_charged(caller, validate_event, parsed, kinds)  # A schema can be slow on little data.
+                if len(parsed.payload) <= SMALL_PAYLOAD_BYTES and name in kinds and kinds[name].is_fast:
+                    validate_event(parsed, kinds)  # Reading the CPU clock would take as long as this check.
+                else:
+                    self._run_charged(caller, validate_event, parsed, kinds)
             except Refused as refused:
                 return refused.with_traceback(None)
             return None

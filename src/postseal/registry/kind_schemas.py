@@ -31,6 +31,7 @@ MAX_SUBSCHEMAS: Final = 1000
 MAX_DEPTH: Final = 32
 # A tenant's schema runs in a process that all tenants share, so its worst case is limited too.
 MAX_STEPS: Final = 2_000_000
+FAST_STEPS: Final = 20_000
 STEPS_PER_VALUE: Final = 8
 """The cost of applying one subschema to one value. A step takes about 25 ns."""
 COMPARISON_STEPS: Final = 80
@@ -245,8 +246,8 @@ def _children(schema: dict[str, Any], path: _Pointer, definitions: dict[str, Any
             yield branch, (*path, keyword, index)
 
 
-def _check_cost(root: dict[str, Any]) -> None:
-    """Limit the work to compile a valid schema, and to apply it to the worst possible data."""
+def _check_cost(root: dict[str, Any]) -> int:
+    """Limit the work to compile a valid schema and to apply it. Return the steps for the worst possible data."""
     steps = enum_values = classes = 0
     patterns: dict[_Pointer, tuple[int, int]] = {}
 
@@ -286,6 +287,7 @@ def _check_cost(root: dict[str, Any]) -> None:
             visit(child, child_path, count, keywords | {keyword for keyword in schema if schema[keyword]})
 
     visit(root, (), 1, set())
+    return steps
 
 
 def estimate_bytes(root: dict[str, Any]) -> int:
@@ -393,6 +395,8 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
             return "$.data is nested too deep"
         return None
 
+    with suppress(SchemaError):  # A kind in `kinds_dir` may exceed the limits.
+        return Kind(name, schema, fault, is_fast=_check_cost(schema) <= FAST_STEPS)
     return Kind(name, schema, fault)
 
 

@@ -281,7 +281,8 @@ def _normalise(value: object) -> object:
         for name, item in cast("dict[object, object]", value).items():
             if not (isinstance(name, str) and name.isascii()):
                 raise ValueError("a member name is not ASCII text")
-            members[name] = item if type(item) is str else _normalise(item)
+            is_plain = type(item) is str or (type(item) is int and -MAX_INTEGER <= item <= MAX_INTEGER)
+            members[name] = item if is_plain else _normalise(item)
         return members
     raise ValueError(f"a {type(value).__name__} has no canonical JSON form")
 

@@ -48,6 +48,7 @@ LATEST_MS: Final = 4_102_444_800_000  # the year 2100
 SMALL_PAYLOAD_BYTES: Final = 1024  # Above this, checking the canonical form can cost far more than the signature.
 
 _MANY_VALUES: Final = 50
+_MIN_SERIES_BYTES: Final = 512  # A shorter payload is not worth a count of its values.
 _OMITTED_DIGITS: Final = re.compile(rb"\.0\b|-0\.(?=0\b)|e1[6-9](?<=[0-9]{13}e1.).")
 """Matches at least as many bytes as the canonical form omits from numbers like 1.0, -0.0 and 1.2345678901234568e16."""
 
@@ -67,6 +68,7 @@ class Kind:
     name: str
     schema: dict[str, Any]
     fault: Callable[[object], str | None]
+    is_fast: bool = False  # Whether `fault` needs less than half a millisecond for any small payload.
 
 
 Kinds = Mapping[str, Kind]
@@ -270,6 +272,7 @@ _PAYLOAD = msgspec.json.Decoder(Payload, float_hook=float)
 _CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload, float_hook=float)
 # A series of ordinary numbers decodes three times as fast without float(). A long exponent still needs float().
 _SERIES_PAYLOAD = msgspec.json.Decoder(CustomPayload)
+_DOTTED_KIND = re.compile(rb'"kind":"[^".]*+\.')
 _LONG_EXPONENT = re.compile(rb"e[-+]?[0-9]{3,}+[\s,\]}]")
 
 
@@ -426,7 +429,7 @@ def _encode(event: _Event | dict[str, Any]) -> bytes:
 
 def _is_canonical(payload: bytes, event: Payload | CustomPayload) -> bool:
     # `encodes_plainly` takes time per byte and `_encode` per value, so the former is faster only with many values.
-    has_many_values = isinstance(event, CustomPayload) and payload.count(b",") > _MANY_VALUES
+    has_many_values = isinstance(event, CustomPayload) and _has_many_values(payload)
     try:
         return (has_many_values and encodes_plainly(payload, event)) or _encode(event) == payload
     except ValueError, RecursionError:
@@ -434,17 +437,29 @@ def _is_canonical(payload: bytes, event: Payload | CustomPayload) -> bool:
 
 
 def _decode(payload: bytes) -> Payload | CustomPayload:
+    # A failed attempt with the built-in kinds costs as much as the decoding itself, so a likely custom kind skips it.
+    if _DOTTED_KIND.search(payload, 0, SMALL_PAYLOAD_BYTES) and (custom := _decode_custom(payload)):
+        return custom
     try:
         event = _PAYLOAD.decode(payload)
     except msgspec.ValidationError:
-        is_series = payload.count(b",") > _MANY_VALUES and not _LONG_EXPONENT.search(payload.lower())
-        opened = (_SERIES_PAYLOAD if is_series else _CUSTOM_PAYLOAD).decode(payload)
-        kind = opened.data.get("kind")
-        if not isinstance(kind, str) or kind in BUILT_IN_KINDS or not ID.fullmatch(kind):
-            raise
-        return opened
+        if custom := _decode_custom(payload):
+            return custom
+        raise
     _check_result(event.data)
     return event
+
+
+def _decode_custom(payload: bytes) -> CustomPayload | None:
+    """Return None unless the kind may be a custom one. Raises like msgspec."""
+    is_series = _has_many_values(payload) and not _LONG_EXPONENT.search(payload.lower())
+    event = (_SERIES_PAYLOAD if is_series else _CUSTOM_PAYLOAD).decode(payload)
+    kind = event.data.get("kind")
+    return event if isinstance(kind, str) and kind not in BUILT_IN_KINDS and ID.fullmatch(kind) else None
+
+
+def _has_many_values(payload: bytes) -> bool:
+    return len(payload) > _MIN_SERIES_BYTES and payload.count(b",") > _MANY_VALUES
 
 
 def _check_result(data: Data) -> None:
