@@ -624,30 +624,34 @@ async def test_a_repeated_move_does_not_name_a_cell_that_the_tenant_has_left(cel
 async def test_a_move_waits_only_for_prepared_transactions_that_may_have_its_rows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def prepare(login: str, statement: str) -> None:
+    def prepare(name: str, statement: str) -> None:
         with psycopg.connect(server.access.owner, autocommit=True) as app:
-            app.execute(f"BEGIN; {statement}; SET LOCAL ROLE {login}; PREPARE TRANSACTION '{uuid4()}'".encode())
+            app.execute(f"BEGIN; {statement}; PREPARE TRANSACTION '{name}'".encode())
+
+    async def find_blocker(tenant: str) -> str | None:
+        async with open_cell(server.access, tenant) as source:
+            return await fences.drain(source)
 
     monkeypatch.setattr(fences, "DRAIN_S", 0)
-    write = "DELETE FROM postseal.intents"
+    insert = (
+        "INSERT INTO postseal.intents (tenant, project, destination, idempotency_key, data)"
+        " SELECT 'umbra', 'apollo', 'orders', 'key', '{}'"
+    )
     with own_server() as server:
-        with psycopg.connect(server.access.owner, autocommit=True) as owner:
-            owner.execute("ALTER SYSTEM SET max_prepared_transactions = 3")
-            owner.execute("CREATE ROLE acme; CREATE ROLE umbra")
+        execute(server.access, "ALTER SYSTEM SET max_prepared_transactions = 5")
         server.stop()
         server.start()
         for tenant in ("acme", "umbra"):
             new_tenant(server.access, tenant)
-            execute(server.access, "INSERT INTO enqueue_logins VALUES (%s, %s, '{apollo}', %s)", *[tenant] * 3)
-        async with open_cell(server.access, "acme") as source:
-            prepare("umbra", "SELECT FROM postseal.intents")
-            prepare("acme", "CREATE TABLE public.orders ()")
-            assert await fences.drain(source) is None
-            prepare("acme", write)
-            assert re.search(r"prepared transaction .* of acme", str(await fences.drain(source)))
-            # The login now serves only the other tenant, but its transaction may still have an intent of this one.
-            execute(server.access, "UPDATE enqueue_logins SET tenant = 'umbra'")
-            assert re.search(r"prepared transaction .* of acme", str(await fences.drain(source)))
+        prepare("read", "SELECT FROM postseal.intents")
+        prepare("other schema", "CREATE TABLE public.orders ()")
+        prepare("no row", f"{insert} WHERE false")
+        assert [await find_blocker(tenant) for tenant in ("acme", "umbra")] == [None, None]
+        prepare("intent", insert)  # The owner needs no permission, so `may_enqueue` does not run.
+        assert await find_blocker("acme") is None
+        assert "the prepared transaction 'intent' " in str(await find_blocker("umbra"))
+        prepare("other table", "DELETE FROM postseal.holds")
+        assert "the prepared transaction 'other table' " in str(await find_blocker("acme"))
 
 
 async def test_the_source_gives_up_auditing_the_refusals_of_a_moved_tenant(

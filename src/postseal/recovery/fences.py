@@ -201,11 +201,10 @@ WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = cur
       OR a.usesysid IN (SELECT role::oid FROM enqueue_logins WHERE tenant = %(tenant)s)
   )
 """
-# A transaction with an intent of this tenant holds its `intent_lock`, whatever has become of its login since.
+# A transaction with an intent of this tenant holds its `intent_lock`, even if its login was disallowed or dropped.
 #
-# A prepared transaction also counts if it has written to our schema in another way. Its role proves nothing, because
-# PostgreSQL records only the last one. It does not count if it wrote only intents and holds the `intent_lock` of
-# another tenant, because `may_enqueue` has then checked each of its rows.
+# A prepared transaction also counts if it has written to another table of our schema. Its role proves nothing, because
+# PostgreSQL records only the last one.
 WRITING_TRANSACTIONS: LiteralString = """
 WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted), keys AS (
     SELECT classid::bigint << 32 | objid::bigint FROM locks
@@ -224,11 +223,7 @@ WHERE own.locktype = 'transactionid' AND (
     OR p.gid IS NOT NULL AND EXISTS (
         SELECT FROM locks l JOIN pg_class c ON c.oid = l.relation AND c.relnamespace = 'postseal'::regnamespace
         WHERE l.virtualtransaction = own.virtualtransaction AND c.relkind = 'r'
-          AND l.mode NOT IN ('AccessShareLock', 'SIReadLock')
-          AND (
-              c.relname <> 'intents'
-              OR NOT EXISTS (SELECT FROM tenants t WHERE intent_lock(t.tenant, p.transaction) IN (TABLE keys))
-          )
+          AND c.relname <> 'intents' AND l.mode NOT IN ('AccessShareLock', 'SIReadLock')
     )
 )
 """

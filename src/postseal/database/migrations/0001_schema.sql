@@ -776,6 +776,8 @@ BEGIN
     IF NOT pg_has_role(session_user, current_user, 'MEMBER')
        OR EXISTS (SELECT FROM enqueue_logins WHERE login = session_user) THEN
         PERFORM may_enqueue(NEW.tenant, NEW.project);
+    ELSE  -- The owner's login needs no permission, but a move must wait for its intents too.
+        PERFORM pg_try_advisory_xact_lock_shared(intent_lock(NEW.tenant, pg_current_xact_id()::xid));
     END IF;
     RETURN NEW;
 END $$;
