@@ -309,9 +309,23 @@ def test_waiting_for_a_table_lock_times_out(access: Access, monkeypatch: pytest.
     with as_owner(access) as busy, busy.transaction():
         busy.execute("SELECT FROM streams")
         more = extra_migration(monkeypatch, "ALTER TABLE streams ADD COLUMN more int")
-        with more, pytest.raises(psycopg.errors.LockNotAvailable):
+        with more, pytest.raises(StartupError, match=f"session {busy.info.backend_pid} of .* pg_terminate_backend"):
             access.migrate()
     assert version(access) == LATEST
+
+
+def test_a_migration_names_the_prepared_transaction_that_blocks_it(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(module, "LOCK_TIMEOUT_MS", 200)
+    with own_server() as server:
+        with as_owner(server.access) as owner:
+            owner.execute("ALTER SYSTEM SET max_prepared_transactions = 1")
+        server.stop()
+        server.start()
+        with as_owner(server.access) as owner:
+            owner.execute("BEGIN; DELETE FROM intents; PREPARE TRANSACTION 'order'")
+        more = extra_migration(monkeypatch, "ALTER TABLE intents ADD COLUMN more int")
+        with more, pytest.raises(StartupError, match="the prepared transaction 'order' of "):
+            server.access.migrate()
 
 
 STORE = "INSERT INTO payloads (tenant, stream, sequence, payload, signature) VALUES ('acme', 1, %s, '', '')"
@@ -338,7 +352,7 @@ def test_an_interrupted_index_is_rebuilt(access: Access, monkeypatch: pytest.Mon
         with as_owner(access) as busy, busy.transaction(), monkeypatch.context() as patch:
             patch.setattr(module, "INDEX_TIMEOUT_MS", 200)
             busy.execute(STORE, [1])
-            with pytest.raises(psycopg.errors.LockNotAvailable):
+            with pytest.raises(StartupError, match=f"session {busy.info.backend_pid} of "):
                 access.migrate()
         with as_owner(access) as owner:
             assert owner.execute(VALID).fetchone() == (False,)

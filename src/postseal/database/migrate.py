@@ -20,6 +20,7 @@ from psycopg import sql
 from postseal.database.data_dir import make_data_folder
 from postseal.database.pool import MIGRATION_FILES, Part
 from postseal.database.transaction import (
+    END_IT,
     HAS_STANDBY,
     IDLE_IN_TRANSACTION_TIMEOUT,
     LIMIT_IDLE_TIME,
@@ -37,6 +38,7 @@ ADVISORY_LOCK = 0x706F7374  # "post"
 ADVISORY_LOCK_TIMEOUT_S = 60.0
 LOCK_TIMEOUT_MS = 5_000  # short, because requests queue behind a migration that waits for a table
 INDEX_TIMEOUT_MS = 3_600_000  # long, because a concurrent index build blocks no request while it waits
+MAX_NAMED_BLOCKERS = 5
 RESERVED_CONNECTIONS_VERSION = 160_000
 SET_OPTION_VERSION = 160_000
 # This empty schema exists until a restore commits. It is not a table, because it must precede the first migration.
@@ -311,8 +313,27 @@ def _lock(connection: psycopg.Connection) -> bool:
     return True
 
 
+# The transactions that have locked a table of our schema. Every role can see these columns.
+LOCK_HOLDERS: LiteralString = """
+WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted)
+SELECT DISTINCT l.virtualtransaction, CASE
+    WHEN p.gid IS NULL THEN format('session %s of %s', l.pid, a.usename)
+    ELSE format('the prepared transaction %L of %s', p.gid, p.owner)
+END
+FROM locks l
+JOIN pg_database d ON d.oid = l.database AND d.datname = current_database()
+JOIN pg_class c ON c.oid = l.relation
+JOIN pg_namespace n ON n.oid = c.relnamespace AND n.nspname = 'postseal'
+LEFT JOIN pg_stat_activity a ON a.pid = l.pid
+LEFT JOIN (locks own JOIN pg_prepared_xacts p ON p.transaction = own.transactionid)
+    ON own.virtualtransaction = l.virtualtransaction
+WHERE l.mode <> 'SIReadLock' AND (p.gid IS NOT NULL OR a.usename IS NOT NULL)
+"""
+
+
 def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) -> None:
     owner, has_schema = f"{prefix}_owner", has_own_schema(connection, prefix)
+    older = set(connection.execute(LOCK_HOLDERS))
     [[path]] = connection.execute("SHOW search_path")  # RESET would bring `public` back.
     _execute(connection, "GRANT CREATE ON DATABASE {} TO {}", connection.info.dbname, owner)
     _execute(connection, "SET ROLE {}; SET search_path = " + SEARCH_PATH, owner)
@@ -327,6 +348,13 @@ def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) ->
             if not migration.indexes:
                 connection.execute(migration.text.replace("{prefix}", prefix).encode())
             connection.execute("INSERT INTO schema_migrations VALUES (%s, %s)", [migration.version, migration.name])
+    except psycopg.errors.LockNotAvailable:
+        if not (blockers := sorted(name for _, name in older.intersection(connection.execute(LOCK_HOLDERS)))):
+            raise
+        raise StartupError(
+            f"The migration {migration.name} timed out waiting for a lock. These transactions held locks throughout "
+            f"the wait: {', '.join(blockers[:MAX_NAMED_BLOCKERS])}. {END_IT}"
+        ) from None
     finally:
         if not connection.broken:
             connection.execute("RESET ROLE; RESET lock_timeout")

@@ -40,6 +40,11 @@ SLOW_COMMIT_ADVICE = (
     "The commit is still waiting, probably for a synchronous standby. Start the standby, and the command continues. "
     "If you interrupt the command, the commit may still take effect."
 )
+END_IT = (
+    "End a session with pg_terminate_backend. Let the transaction manager commit or roll back a prepared transaction. "
+    "Then try again."
+)
+"""The advice for an open transaction that blocks a command."""
 CANCEL_GRACE_S = 0.5
 """How long work may continue after its caller was cancelled. Interrupting it means closing its connection."""
 INTERRUPT_WAIT_S = 1.0

@@ -16,6 +16,7 @@ from psycopg.rows import TupleRow
 
 from postseal.database.access import Access
 from postseal.database.pool import Part
+from postseal.database.transaction import END_IT
 from postseal.delivery.sweep import explain_suspension
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
@@ -27,10 +28,6 @@ DRAIN_S = 30.0
 DRAIN_POLL_S = 0.02
 BATCH_ROWS = 1_000
 FENCE_CHANGED = "Another command has changed the tenant's state. Run `postseal tenant list` in each cell."
-END_IT = (
-    "End a session with pg_terminate_backend. Let the transaction manager commit or roll back a prepared transaction. "
-    "Then try again."
-)
 STILL_PAUSED = "The tenant is paused, but {} is still open. " + END_IT
 
 

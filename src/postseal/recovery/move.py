@@ -25,7 +25,7 @@ from uuid import UUID, uuid4
 from psycopg import sql
 
 from postseal.database.migrate import find_durability_problem
-from postseal.database.transaction import reporting_slow_commit
+from postseal.database.transaction import END_IT, reporting_slow_commit
 from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment_key_file, read_fingerprint
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, last_rollback
 from postseal.delivery.push.secrets import load_deployment_key
@@ -33,7 +33,6 @@ from postseal.errors import AdminError
 from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
 from postseal.recovery.fences import (
     DELETE_FENCE,
-    END_IT,
     END_SESSIONS,
     FENCE_CHANGED,
     FIND_TENANT,
