@@ -205,7 +205,7 @@ class Unavailable(PostsealError):
 
 
 class DatabaseBusy(Unavailable):
-    """The database cancelled a statement that took too long, or that waited too long for a lock."""
+    """A statement took too long, or waited too long for a lock. The database has rolled its transaction back."""
 
 
 class TenantFenced(Unavailable):

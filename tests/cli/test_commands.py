@@ -8,6 +8,7 @@ import stat
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -118,7 +119,7 @@ def test_a_cause_that_is_a_sentence_gets_no_second_full_stop(capsys: pytest.Capt
     assert "See the log. The outcome is unknown" in capsys.readouterr().err
 
 
-def test_key_file_is_kept_when_the_enrolment_outcome_is_unknown(
+def test_key_file_is_kept_only_when_the_enrolment_outcome_is_unknown(
     on_database: Cli, access: Access, tmp_path: Path
 ) -> None:
     on_database("tenant", "create", "acme")
@@ -127,6 +128,10 @@ def test_key_file_is_kept_when_the_enrolment_outcome_is_unknown(
     words = ["device", "enroll", "acme", "d1", "--project", "apollo", "--generate", "--key-out"]
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK TABLE keys")
+        assert "Another session holds the lock. Try again" in on_database(*words, file).why
+    assert not file.exists()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("postseal.cli.device.enrol", AsyncMock(side_effect=Unavailable("the connection is lost")))
         why = on_database(*words, file).why
     assert f"{file} is kept, since its key may be enrolled" in why
     assert "--add-key" in why

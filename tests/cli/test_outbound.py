@@ -143,10 +143,18 @@ def test_the_deployment_key_is_not_replaced_without_its_audit_event(outbound: Cl
         assert (failed.code, owner.execute("SELECT fingerprint FROM deployment_key").fetchall()) == (1, before)
 
 
-def test_signing_key_file_is_kept_when_the_outcome_is_unknown(outbound: Cli, access: Access, tmp_path: Path) -> None:
-    """A crash between writing the file and the row must not leave an unusable key."""
+def test_signing_key_files_are_removed_after_a_lock_timeout(outbound: Cli, access: Access, tmp_path: Path) -> None:
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK TABLE signing_keys IN SHARE MODE")
+        why = outbound("key", "create", "acme").why
+    assert "Another session holds the lock. Try again" in why
+    assert not list((tmp_path / "signing" / "acme").iterdir())
+
+
+def test_signing_key_file_is_kept_when_the_outcome_is_unknown(outbound: Cli, tmp_path: Path) -> None:
+    """A crash between writing the file and the row must not leave an unusable key."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("postseal.registry.signing_keys.INSERT", "SELECT pg_terminate_backend(pg_backend_pid())")
         why = outbound("key", "create", "acme").why
     kept = {str(file) for file in (tmp_path / "signing" / "acme").iterdir()}
     assert len(kept) == 2

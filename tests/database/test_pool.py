@@ -760,3 +760,17 @@ def test_the_words_of_the_schema_need_no_descriptor() -> None:
     _read_schema_words.cache_clear()
     with patch("os.scandir", side_effect=OSError):
         assert "idempotency_key" in _read_schema_words()
+
+
+async def test_a_cancelled_commit_does_not_count_as_rolled_back(access: Access) -> None:
+    """A caller deletes its new key file after DatabaseBusy."""
+    with as_owner(access) as owner:
+        owner.execute("CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE query_canceled; END'")
+        owner.execute(
+            "CREATE CONSTRAINT TRIGGER fail AFTER INSERT ON tenants INITIALLY DEFERRED"
+            " FOR EACH ROW EXECUTE FUNCTION fail()"
+        )
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        with pytest.raises(Unavailable) as raised:
+            await admin.transact(lambda each: each.execute("INSERT INTO tenants (tenant) VALUES ('acme')"), tenant=None)
+    assert raised.type is Unavailable

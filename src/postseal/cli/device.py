@@ -8,7 +8,7 @@ from postseal.cli.command import TENANT, Session, session_command
 from postseal.cli.output import describe_change, output_errors, record, say
 from postseal.cli.parsing import Parameter, UsageError, flag
 from postseal.database.pool import Database, Part
-from postseal.errors import AdminError, Reason, Refused, TenantFenced, Unavailable
+from postseal.errors import AdminError, DatabaseBusy, Reason, Refused, TenantFenced, Unavailable
 from postseal.private_files import write_private
 from postseal.process import explaining_interruption
 from postseal.registry.devices import NewInvitation, invite_device
@@ -88,7 +88,7 @@ def _new_key_file(path: Path, seed: bytes, if_unknown: str) -> Generator[None]:
         raise AdminError(Reason.CONFLICT, f"{path} already exists. Choose another file.") from None
     try:
         yield
-    except Refused, TenantFenced:
+    except Refused, DatabaseBusy, TenantFenced:
         path.unlink()
         raise
     except Unavailable as error:

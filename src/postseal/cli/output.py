@@ -31,12 +31,14 @@ TRY_AGAIN = "Try again"
 PUBLIC_IDS = ("command", "delivery", "broadcast", "credentialId", "keyid", "idempotencyKey")
 SECRET_LOST = "its secret cannot be shown again. Revoke or replace the secret"  # noqa: S105 - a message
 REMEDIES = {  # by SQLSTATE
+    "40P01": "Try again. PostgreSQL's log names the other session",
     "42501": (
         "Use the login that owns the database and has CREATEROLE. "
         "`postseal migrate` restores missing grants only in the schema postseal"
     ),
     "53100": "The database's disk is full. Free some space, check the state, then try again",
     "55P03": "Another session holds the lock. Try again, or look for the session in pg_locks",
+    "57014": "Check the database's load, then try again",
 }
 
 Record = Mapping[str, Any]

@@ -119,7 +119,12 @@ async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result
         if result.status not in _SUCCESS:
             if prepared:  # The server has not prepared the failed statement or any later one.
                 prepared.difference_update(preparing[index:])
-            raise errors.error_from_result(result)
+            error = errors.error_from_result(result)
+            # The server can act on a cancel request just after it has committed.
+            is_at_commit = index >= len(preparing) - 1 and calls[-1].statement.sql == b"COMMIT"
+            if is_at_commit and isinstance(error, errors.QueryCanceled):
+                raise psycopg.OperationalError("the commit was cancelled")
+            raise error
     return [Result(connection, result) for result, name in zip(results, preparing, strict=True) if name is None]
 
 

@@ -165,7 +165,7 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
     On the database, the command without a tenant lists the platform's events, such as the deletion of a tenant.
     """
     if request.outcome and request.outcome not in OUTCOMES:
-        raise AdminError(Reason.REQUEST_INVALID, f"the outcome is unknown: use one of {', '.join(OUTCOMES)}")
+        raise AdminError(Reason.REQUEST_INVALID, f"there is no such outcome: use one of {', '.join(OUTCOMES)}")
     if request.reason and request.reason not in tuple(Reason):
         raise AdminError(Reason.REQUEST_INVALID, "the reason is unknown: see docs/reasons.md")
     if request.device is not None:

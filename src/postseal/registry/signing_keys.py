@@ -28,7 +28,16 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.data_dir import home_of
 from postseal.database.pool import Connection, Database
-from postseal.errors import FREE_SPACE, AdminError, PostsealError, Reason, Refused, TenantFenced, Unavailable
+from postseal.errors import (
+    FREE_SPACE,
+    AdminError,
+    DatabaseBusy,
+    PostsealError,
+    Reason,
+    Refused,
+    TenantFenced,
+    Unavailable,
+)
 from postseal.limits import Cache
 from postseal.logs import where
 from postseal.private_files import exists, read_private, sync_folder, write_private
@@ -356,7 +365,7 @@ def _new_key_file(operator: Operator, activated: str = "") -> Generator[tuple[by
     kept = f"{file} is kept, since its key may be registered"
     try:
         yield ed25519.public_key(seed), file
-    except AdminError, TenantFenced:
+    except AdminError, DatabaseBusy, TenantFenced:
         file.unlink()
         raise
     except Unavailable as error:
