@@ -744,9 +744,12 @@ async def test_callers_that_have_given_up_do_not_accumulate_during_an_outage(mon
         assert database.stats().waiting <= 2
 
 
-async def test_a_frozen_process_does_not_blame_the_database(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("frozen_s", [9.5, 10.2, 600])
+async def test_a_frozen_process_does_not_blame_the_database(
+    access: Access, monkeypatch: pytest.MonkeyPatch, frozen_s: float
+) -> None:
     async def freeze(connection: Connection) -> None:
-        clock.advance(600)
+        clock.advance(frozen_s)
         await connection.execute("SELECT pg_sleep(2)")
 
     clock = LoopClock(monkeypatch)

@@ -22,7 +22,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.exchange import Call, Connection, Result, Statement, exchange
 from postseal.errors import TenantFenced, Unavailable
-from postseal.tasks import FROZEN, FROZEN_ADVICE, was_frozen_at
+from postseal.tasks import FROZEN, FROZEN_ADVICE, FROZEN_S
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
@@ -366,9 +366,13 @@ async def within_deadline[T](connection: Connection, work: Coroutine[Any, Any, T
     The end of that time, a second cancellation or the deadline shuts the socket down. No cancel request is sent,
     because a cancelled COMMIT may still take effect.
     """
-    task, ends_s = asyncio.ensure_future(work), asyncio.get_running_loop().time() + deadline_s
+    task, clock = asyncio.ensure_future(work), asyncio.get_running_loop().time
+    ends_s, frozen_s = clock() + deadline_s, 0.0
     try:
-        done, _ = await asyncio.wait({task}, timeout=deadline_s)
+        # Short waits also reveal a freeze of this process that ends before the deadline.
+        while not task.done() and (now_s := clock()) < ends_s:
+            await asyncio.wait({task}, timeout=(wait_s := min(ends_s - now_s, FROZEN_S)))
+            frozen_s += clock() - now_s - wait_s
     except asyncio.CancelledError:
         _abandoned.add(task)
         try:
@@ -376,10 +380,10 @@ async def within_deadline[T](connection: Connection, work: Coroutine[Any, Any, T
         finally:
             await _interrupt(connection, task)
         raise
-    if not done:
+    if not task.done():
         problem = f"the database did not answer within {deadline_s:g} s"
         advice = "check its load, the network and any synchronous standby"
-        if was_frozen_at(ends_s):
+        if frozen_s > max(FROZEN_S, deadline_s / 2):
             problem, advice = f"a database call timed out because {FROZEN}", FROZEN_ADVICE
         await _interrupt(connection, task)
         raise Unavailable(f"{problem}: {advice}")
