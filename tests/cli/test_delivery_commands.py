@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 from typing import LiteralString
+from uuid import uuid4
 
 import pytest
 from running import on, started
@@ -74,6 +75,13 @@ def test_the_credential_is_not_sent_to_a_receiver_under_test(cli: Cli, monkeypat
     ran = cli("destination", "test", "acme", "apollo", "orders", "--url", "http://127.0.0.1:1/hook")
     assert ran.code == 2
     assert "use --service-url" in ran.err
+
+
+def test_a_malformed_id_among_several_is_named(cli: Cli):
+    redrive, valid = ("dead-letter", "redrive", "acme"), str(uuid4())
+    assert "delivery '17': expected a UUID" in cli(*redrive, "apollo", valid, "17", valid).why
+    assert valid not in cli(*redrive, "Apollo", valid, valid).why
+    assert "A" * 32 not in cli(*redrive, "apollo", valid, "whsec_" + "A" * 32).why
 
 
 def test_several_dead_letters_are_redriven(on_database: Cli, access: Access):

@@ -45,6 +45,7 @@ from postseal.errors import (
     Refused,
     StartupError,
     Unavailable,
+    plain_rule,
 )
 from postseal.process import explaining_forced_exit, explaining_interruption, run_until_signal
 from postseal.registry.fields import Field, Request, SecretResult
@@ -61,6 +62,7 @@ from postseal.registry.operation import (
     path_parameters,
     render,
 )
+from postseal.sensitive import mask_secrets
 from postseal.wire.envelope import MAX_INTEGER
 
 Runner = Callable[[AnyOperation, Request], Any]
@@ -156,6 +158,8 @@ def _build_command(command_name: str, usages: Sequence[Usage]) -> Command:
         if either_url is not None:
             service_url, given["url"] = _assign_url(usage, given, service_url, either_url)
         calls = [given | {name: value} for value in given[name]] if (name := usage.repeated) else [given]
+        if name and len(calls) > 1:
+            _check_each(usage.arguments[name], given[name])
         requests = [_request(usage, each) for each in calls]
         is_refused, is_local = False, service_url is None
         with _runner(session, operation, given.get("tenant"), service_url, credential_file) as run:
@@ -180,6 +184,15 @@ def _build_command(command_name: str, usages: Sequence[Usage]) -> Command:
     variants = (f"{usage.operation.command}: {usage.operation.description}" for usage in usages[1:])
     callback.__doc__ = "\n\n".join([usages[0].operation.description, *variants])
     return session_command(command_name, *_parameters(usages))(callback)
+
+
+def _check_each(field: Field, values: Sequence[str]) -> None:
+    """Name a malformed value among several. The operation's own validation never repeats a value."""
+    for value in values:
+        try:
+            msgspec.convert(value, field.annotation)
+        except msgspec.ValidationError as error:
+            fail(f"{field.json_name} {mask_secrets(value)!r}: {plain_rule(str(error))}. Nothing was changed")
 
 
 def _say_stop(names: Sequence[str]) -> None:
