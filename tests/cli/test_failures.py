@@ -21,13 +21,14 @@ from running import POSTSEAL, on
 from fleet import as_owner, enrol
 from postseal.cli import SecretFilter
 from postseal.cli.command import Session
-from postseal.cli.output import one_line_errors
+from postseal.cli.output import one_line_errors, print_record
 from postseal.database import migrate
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part, connect
 from postseal.database.postmaster import MAX_CONNECTIONS
 from postseal.service.compose import connections_per_process
 from postseal.settings import Settings
+from postseal.wire.envelope import decode_json
 from ran import Cli
 
 CANARY = "c4nary-pa55word"
@@ -602,3 +603,9 @@ def test_a_lost_connection_names_a_full_disk_of_the_embedded_database(
     with pytest.raises(OperationalError), Session(Settings(database_url=database_url), as_json=False).access():
         raise OperationalError
     assert ("Free some space" in capsys.readouterr().err) == warns
+
+
+def test_a_deeply_nested_list_from_the_service_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
+    nested = "[" * 2_000 + "]" * 2_000
+    print_record({"items": ["a", decode_json(nested)]})
+    assert capsys.readouterr().out == f"items  a,{nested}\n"

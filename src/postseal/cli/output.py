@@ -140,7 +140,7 @@ def _header(name: str) -> str:
     return name.removesuffix("Ms")
 
 
-def text(value: object) -> str:
+def text(value: object, *, is_item: bool = False) -> str:
     """Format a value for display on one line, with control characters escaped."""
     match value:
         case None:
@@ -149,9 +149,9 @@ def text(value: object) -> str:
             return "yes" if value else "no"
         case datetime():
             return value.astimezone(UTC).strftime("%Y-%m-%d %H:%M:%SZ")
-        case list():
-            return ",".join(map(text, cast("list[object]", value))) or "-"
-        case dict():
+        case list() if not is_item:  # A service can nest lists deeper than Python can recurse.
+            return ",".join(text(each, is_item=True) for each in cast("list[object]", value)) or "-"
+        case list() | dict():
             return json.dumps(value, separators=(",", ":"))
         case str() if value.isprintable():
             return str(value)
