@@ -73,8 +73,9 @@ ABANDONED_AFTER_S = 3_600.0
 """A younger temporary folder is never removed, because its run may not have locked it yet."""
 OBJECT_CODES = re.compile(r"AccessDenied|InvalidObjectState|KMS\.(?!Throttling)")
 """The lasting S3 errors that can affect a single object."""
-BRIEF_FAULTS = re.compile(r"HTTP (408|429|5(?!01))|RequestTimeout|OperationAborted|KMS\.Throttling|no usable response")
-"""The problems, as `_explain` describes them, that a retry can overcome."""
+BRIEF_CODES = re.compile(r"RequestTimeout|OperationAborted|KMS\.Throttling")
+"""The S3 errors that a retry can overcome."""
+BRIEF_STATUSES = {408, *range(500, 600)} - {501}
 SLOW_LINK = "Each file must arrive within two minutes. On a slow link, archive to a folder and upload that."
 S3_ADVICE = {
     "RequestTimeout": f"Check the network. {SLOW_LINK}",
@@ -264,10 +265,7 @@ class Bucket:
         try:
             yield
         except Exception as error:  # noqa: BLE001 - the library also raises built-in exceptions
-            problem = _explain(str(error), is_rows_file=key.endswith(backup.ROWS_SUFFIX))
-            kind = ObjectRefused if OBJECT_CODES.match(problem) else StorageError
-            if BRIEF_FAULTS.match(problem) and not isinstance(error, TimeoutError):  # That is LISTING_TIMEOUT_S.
-                kind = _BriefFault
+            kind, problem = _explain(error, is_rows_file=key.endswith(backup.ROWS_SUFFIX))
             raise kind(f"Cannot {action} {self.location}/{key}: {problem}") from None
         except BaseException as error:
             if type(error).__name__ != "PanicException":  # The library does not export this class.
@@ -276,24 +274,26 @@ class Bucket:
             raise StorageError(f"Cannot {action} {self.location}/{key}: the S3 client has failed. {advice}") from None
 
 
-def _explain(message: str, *, is_rows_file: bool) -> str:
-    """Return the cause and the fix for an error message of the library."""
+def _explain(error: Exception, *, is_rows_file: bool) -> tuple[type[StorageError], str]:
+    """Return the class for an error of the library, and a message with the cause and the fix."""
+    message = str(error)  # The library has no attributes for the status and the code.
     if status := re.search(r"status code: (429|50[0234])", message):
-        return f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
-    if code := re.search(r"<Code>((?:KMS\.)?[A-Za-z]{1,40}|XAmzContentSHA256Mismatch)</Code>", message):
-        default = "Check the bucket, its permissions and free space, the credentials and AWS_REGION."
-        return f"{code[1]}. {S3_ADVICE.get(code[1], default)}"
+        return _BriefFault, f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
+    if found := re.search(r"<Code>((?:KMS\.)?[A-Za-z]{1,40}|XAmzContentSHA256Mismatch)</Code>", message):
+        code, default = found[1], "Check the bucket, its permissions and free space, the credentials and AWS_REGION."
+        kind = _BriefFault if BRIEF_CODES.match(code) else ObjectRefused if OBJECT_CODES.match(code) else StorageError
+        return kind, f"{code}. {S3_ADVICE.get(code, default)}"
     if status := re.search(r"status code: (\d{3})", message):
-        return (
-            f"HTTP {status[1]}. Check AWS_ENDPOINT_URL, and the rules and body limit of any proxy before the storage."
-        )
+        advice = "Check AWS_ENDPOINT_URL, and the rules and body limit of any proxy before the storage."
+        return _BriefFault if int(status[1]) in BRIEF_STATUSES else StorageError, f"HTTP {status[1]}. {advice}"
     if "Received redirect" in message:
-        return "the storage redirects the request. Check AWS_REGION and AWS_ENDPOINT_URL."
+        return StorageError, "the storage redirects the request. Check AWS_REGION and AWS_ENDPOINT_URL."
     if "invalid path" in message:
-        return "an object's key contains `//`, `/./`, `/../` or a control character. Rename that object."
+        return StorageError, "an object's key contains `//`, `/./`, `/../` or a control character. Rename that object."
+    kind = StorageError if isinstance(error, TimeoutError) else _BriefFault  # TimeoutError is LISTING_TIMEOUT_S.
     if is_rows_file:  # Earlier requests have worked, so the settings are correct.
-        return f"no usable response in time. Check the network. {SLOW_LINK}"
-    return (
+        return kind, f"no usable response in time. Check the network. {SLOW_LINK}"
+    return kind, (
         "no usable response in time. Check the network, the certificate, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, "
         "AWS_REGION and AWS_ENDPOINT_URL. An http:// endpoint needs AWS_ALLOW_HTTP=true."
     )
