@@ -28,7 +28,8 @@ from postseal import limits, logs
 from postseal.database import pool, session, transaction
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.exchange import Call, Statement, exchange
-from postseal.database.pool import FAILURES_IN_A_ROW, Connection, Database, Part, Shares, _read_schema_words, connect
+from postseal.database.pool import FAILURES_IN_A_ROW, Connection, Database, Part, Shares, connect
+from postseal.database.schema import read_schema_words
 from postseal.delivery import schedule
 from postseal.errors import Unavailable
 from postseal.feed import pusher
@@ -760,9 +761,9 @@ async def test_a_frozen_process_does_not_blame_the_database(
 
 def test_the_words_of_the_schema_need_no_descriptor() -> None:
     """Regression: a failed listing was cached, so every NOT NULL violation counted as a fault of the database."""
-    _read_schema_words.cache_clear()
+    read_schema_words.cache_clear()
     with patch("os.scandir", side_effect=OSError):
-        assert "idempotency_key" in _read_schema_words()
+        assert "idempotency_key" in read_schema_words()
 
 
 async def test_a_cancelled_commit_does_not_count_as_rolled_back(access: Access) -> None:

@@ -18,7 +18,8 @@ import psycopg
 from psycopg import sql
 
 from postseal.database.data_dir import make_data_folder
-from postseal.database.pool import MIGRATION_FILES, Part
+from postseal.database.pool import Part
+from postseal.database.schema import MIGRATION_FILES
 from postseal.database.transaction import (
     END_IT,
     HAS_STANDBY,

@@ -9,8 +9,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import cache
-from pathlib import Path
 from typing import Any, ClassVar, LiteralString, Self
 from weakref import WeakValueDictionary
 
@@ -22,6 +20,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
 from postseal.database.exchange import SESSION_ENDED
+from postseal.database.schema import read_schema_words
 from postseal.database.session import NotConnected, Session, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
@@ -128,21 +127,8 @@ def is_persistent(error: psycopg.Error) -> bool:
     if isinstance(error, psycopg.IntegrityError) and error.diag.table_name == "audit_events":
         return True
     if isinstance(error, psycopg.errors.NotNullViolation) and error.diag.column_name:
-        return error.diag.column_name not in _read_schema_words()
+        return error.diag.column_name not in read_schema_words()
     return (error.sqlstate or "").startswith(SERVER_FAULTS)
-
-
-# Read at import: later, the process may have no free descriptor, or an upgrade may have replaced the files.
-MIGRATION_FILES = {
-    file.name: file.read_text("utf-8")
-    for file in sorted(Path(__file__).with_name("migrations").iterdir())
-    if file.match("[0-9]*.sql")
-}
-
-
-@cache
-def _read_schema_words() -> frozenset[str]:
-    return frozenset(re.findall(r"\w+", re.sub(r"--.*", "", "".join(MIGRATION_FILES.values()))))
 
 
 @dataclass(slots=True)
