@@ -160,7 +160,7 @@ class Pusher:
                 await wait_until_set(self._wake, max(0.0, self._settings.poll_s - pause_s))
 
     def _start(self, due: list[DueWebhook], stop: asyncio.Event) -> list[DueWebhook]:
-        """Start the webhooks that have room, and return those that are not running."""
+        """Start as many due webhooks as the concurrency limits allow. Return the webhooks that must still wait."""
         for webhook in choose(due, self._running.values(), self._waiting, self._limit):
             task = asyncio.create_task(self._drain(webhook, stop))
             self._running[task] = webhook
