@@ -91,6 +91,17 @@ def test_a_rejected_command_is_offered_for_dismissal(site: ConsoleSite, tenant: 
         assert "redrive" not in each.text
 
 
+def test_a_dead_letter_whose_payload_has_expired_is_not_offered_for_a_redrive(site: ConsoleSite, tenant: Tenant):
+    visitor = site.sign_in()
+    [path, *_] = visitor.get(tenant.base + "deliveries?state=dead").find(r'href="([^"]+/deliveries/[0-9a-f-]{36})"')
+    assert "dead_letters.redrive?" in visitor.get(path).text
+    tenant.sql("DELETE FROM payloads WHERE tenant = %s")
+    page = visitor.get(path).text
+    assert "dead_letters.redrive?" not in page
+    assert "dead_letters.dismiss?" in page
+    assert "The payload has expired" in page
+
+
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_an_untrusted_command_has_one_remedy(site: ConsoleSite, tenant: Tenant, is_dead: bool):
     """Sending a command again and also redriving it could run it twice."""

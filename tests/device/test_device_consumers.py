@@ -299,6 +299,17 @@ def test_slow_requests_do_not_hold_back_the_queue(monkeypatch: pytest.MonkeyPatc
     assert started == [2, 3, 4]
 
 
+def test_a_forked_child_does_not_wait_behind_the_calls_of_its_parent(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(pacing, "MAX_STARTING", 0)
+    monkeypatch.setattr(pacing, "threading", Mock())
+    pacer, wake_parent, wake_child = pacing.Pacer(), Mock(), Mock()
+    with pacer._queued(wake_parent):
+        monkeypatch.setattr(pacing, "MAX_STARTING", 1)
+        monkeypatch.setattr(pacing, "os", Mock(getpid=lambda: -1))
+        with pacer._queued(wake_child):
+            assert (wake_parent.called, wake_child.called) == (False, True)
+
+
 def test_both_command_clients_have_the_same_methods():
     blocking, asynchronous = ({name for name in vars(each) if name[0] != "_"} for each in (Commands, AsyncCommands))
     assert blocking == asynchronous
