@@ -20,7 +20,7 @@ import pytest
 from faults import Load
 from psycopg.conninfo import make_conninfo
 
-from applications import new_application
+from applications import new_application, new_intent
 from fleet import as_owner, enrol
 from own_server import own_server
 from postseal.database import migrate as module
@@ -490,6 +490,17 @@ def test_an_application_cannot_exhaust_an_embedded_database(empty: Access):
                 application.execute(statement.encode())
         with pytest.raises(psycopg.OperationalError, match="permission denied for database"):
             psycopg.connect(make_conninfo(login.conninfo, dbname="postgres"))
+
+
+def test_an_application_inserts_an_intent_on_an_embedded_database(empty: Access):
+    """Regression: the limits for applications also revoked the advisory lock that each intent takes."""
+    with as_owner(empty) as owner:
+        migrate(owner, prefix=empty.prefix, passfile=empty.passfile, embedded=True)
+    enrol(empty)
+    with new_application(empty) as application, as_owner(empty) as owner:
+        application.allow()
+        application.insert(new_intent())
+        assert owner.execute("SELECT count(*) FROM intents").fetchone() == (1,)
 
 
 def test_limiting_applications_leaves_the_databases_owner_its_advisory_locks(empty: Access):

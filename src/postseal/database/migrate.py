@@ -211,7 +211,7 @@ def migrate(
             for (role,) in connection.execute(LACKING_CONNECT, [[f"{prefix}_{part}" for part in Part]]):
                 _execute(connection, "GRANT CONNECT ON DATABASE {} TO {}", connection.info.dbname, role)
         if todo and embedded:
-            connection.execute(LIMIT_APPLICATIONS)
+            connection.execute(LIMIT_APPLICATIONS.replace("postseal_owner", f"{prefix}_owner").encode())
             _execute(connection, "ALTER DATABASE {} SET temp_file_limit = '1GB'", connection.info.dbname)
             for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part)):
                 _execute(connection, ALLOW_TEMP_FILES, name)
@@ -458,6 +458,7 @@ BEGIN
     AND proname ~ '^(lo_creat|lo_from_bytea|pg_advisory_(xact_)?lock|pg_try_advisory)'
   LOOP EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', function); END LOOP;
   GRANT EXECUTE ON FUNCTION pg_try_advisory_lock(bigint), pg_try_advisory_lock(integer, integer) TO pg_database_owner;
+  GRANT EXECUTE ON FUNCTION pg_try_advisory_xact_lock_shared(bigint) TO postseal_owner;
 END $$;
 """
 
