@@ -302,7 +302,7 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
         if "url" in options:
             description = "Short for --webhook-url. Together with --webhook-url, short for --service-url."
             yield Parameter("--url", description, dest="either_url", metavar="URL")
-        elif usages[0].operation.command.startswith("destination test "):
+        elif usages[0].operation.calls_receiver:
             description = "Not allowed, because it could mean the receiver."
             yield Parameter("--url", description, dest="either_url", metavar="URL", type=_refuse_receiver_url)
         else:

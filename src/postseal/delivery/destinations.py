@@ -697,6 +697,7 @@ def _test_view(result: Document) -> View:
     atomic=False,
     changes_state=False,
     sends=True,
+    calls_receiver=True,
     command="destination test TENANT PROJECT DESTINATION",
     show=_test_view,
     failure=_test_failure,

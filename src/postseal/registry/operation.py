@@ -433,6 +433,8 @@ class Operation[In: Request, Out: Struct | None]:
     """If False, a POST is safe to repeat, so its command never reports an unknown outcome."""
     sends: bool = False
     """The function needs `Operator.delivery_database`."""
+    calls_receiver: bool = False
+    """The function sends a request to a receiver. Its command refuses `--url`, which could mean that receiver."""
 
     command: str = ""
     """The usage, such as `credential revoke TENANT ID` or `hold list [TENANT]`. All other fields become options.
