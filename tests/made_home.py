@@ -13,6 +13,7 @@ from psycopg import sql
 
 from postseal.database.access import Access
 from postseal.database.embedded import start_or_join
+from postseal.database.migrate import LIMIT_APPLICATIONS
 from postseal.database.pool import conninfo_for
 
 ROOT_VARIABLE = "POSTSEAL_TEST_ROOT"
@@ -49,6 +50,8 @@ def _make(home: Path) -> None:
             password = sql.Literal(owner.info.password)
             owner.execute(sql.SQL("ALTER ROLE CURRENT_USER PASSWORD {}").format(password))
         access.migrate()
+        with psycopg.connect(access.owner, autocommit=True) as owner:
+            owner.execute(LIMIT_APPLICATIONS)  # As on every embedded database.
     finally:
         server.release()
 

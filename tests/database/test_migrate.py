@@ -461,6 +461,8 @@ def test_an_applications_advisory_lock_does_not_block_migrations(
     access: Access, application_login: str, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(module, "ADVISORY_LOCK_TIMEOUT_S", 0.2)
+    with as_owner(access) as owner:  # An external server grants this by default.
+        owner.execute("GRANT EXECUTE ON FUNCTION pg_advisory_lock(bigint) TO PUBLIC")
     with psycopg.connect(application_login, autocommit=True) as application:
         application.execute("SELECT pg_advisory_lock(%s)", [module.ADVISORY_LOCK])
         assert access.migrate() == []

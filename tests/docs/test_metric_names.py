@@ -19,7 +19,7 @@ def test_every_metric_has_a_help_line():
 
 def test_documented_metrics_exist():
     text = "".join(page.read_text() for page in tables.PAGES)
-    named = set(re.findall(r"`(postseal_[a-z_]+)`", text))
+    named = set(re.findall(r"`(postseal_[a-z_]+)`", text)) - {"postseal_owner"}  # That is a database role.
     assert named
     assert named <= set(TYPES)
 

@@ -558,7 +558,7 @@ async def test_slow_search_delays_one_tenant(
     monkeypatch.setattr("postseal.delivery.relay.SEARCH_TIMEOUT_S", 0.1)
     blocked = "CASE WHEN tenant = 'acme' THEN pg_advisory_xact_lock_shared(7)::text = '' ELSE true END"
     with as_owner(other.access) as owner:
-        owner.execute("SELECT pg_advisory_lock(7)")
+        owner.execute("SELECT pg_advisory_lock(7); GRANT ALL ON FUNCTION pg_advisory_xact_lock_shared(int8) TO PUBLIC")
         owner.execute(f"ALTER POLICY intents_to_seal ON intents USING ({blocked})")
         async with run_in_background(relay):
             await until_enqueued(other, 1)
