@@ -21,7 +21,7 @@ from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.device import Device, background, client, status, system
 from postseal.device.network import http
-from postseal.device.receiving import claims, receive
+from postseal.device.receiving import claims, settlements
 from postseal.device.sending import batches, sender, sync
 from postseal.http import device as web_device
 from postseal.limits import Rate
@@ -65,7 +65,7 @@ def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status, "MAX_SKEW_S", 600)
     monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", 0.0)
     monkeypatch.setattr(client, "UPLOAD_POLL_S", 600.0)
-    monkeypatch.setattr(receive, "SLOW_SETTLEMENT_S", 600.0)
+    monkeypatch.setattr(settlements, "SLOW_SETTLEMENT_S", 600.0)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 600.0)
     monkeypatch.setattr(batches, "MAX_QUEUE_S", 600.0)
     monkeypatch.setattr(sync, "ROUND_S", 600.0)

@@ -19,7 +19,7 @@ from postseal.device.enrolment import enrol
 from postseal.device.identity import read_identity
 from postseal.device.keys import KeyStore
 from postseal.device.network import http
-from postseal.device.receiving import receive
+from postseal.device.receiving import blockers
 from postseal.device.sending import outbox, sender, sync
 from postseal.device.storage.home import Home
 from postseal.device.storage.store import Store
@@ -90,7 +90,9 @@ def test_a_conflict_that_is_found_during_a_claim_releases_its_command(
     plane.deliver("sensor")
     receiver, handled = device._workers.receiver, list[Command]()
     with monkeypatch.context() as patched:
-        patched.setattr(receiver, "_clear_failure", lambda _: device.outbox.block(PROJECT, "sequence_conflict"))
+        patched.setattr(
+            receiver._blockers, "check_streams", lambda _: device.outbox.block(PROJECT, "sequence_conflict")
+        )
         assert (device.receive(handled.append).deferred, handled) == (1, [])
     device.recover()
     plane.make_due()
@@ -100,7 +102,7 @@ def test_a_conflict_that_is_found_during_a_claim_releases_its_command(
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets the stream check before a command finish on a slow machine."""
-    monkeypatch.setattr(receive, "CHECK_WAIT_S", 60.0)
+    monkeypatch.setattr(blockers, "CHECK_WAIT_S", 60.0)
 
 
 @pytest.mark.usefixtures("patient")
@@ -128,7 +130,7 @@ def test_the_check_before_a_command_runs_once_and_stops_it_only_for_a_conflict(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, case: str
 ):
     if case == "hang":
-        monkeypatch.setattr(receive, "CHECK_WAIT_S", 0.05)
+        monkeypatch.setattr(blockers, "CHECK_WAIT_S", 0.05)
     device, other, checked, has_ended = opened(home), opened(home), list[str](), threading.Event()
 
     def fetch(client: http.HttpClient, store: Store, project: str) -> object:
@@ -144,7 +146,7 @@ def test_the_check_before_a_command_runs_once_and_stops_it_only_for_a_conflict(
         changes = {"service_behind": {"highest": 0}, "raised_floor": {"highest": 9, "replay_floor": 9}}
         return msgspec.structs.replace(remote, **changes.get(case, {}))
 
-    monkeypatch.setattr(receive, "fetch_stream", fetch)
+    monkeypatch.setattr(blockers, "fetch_stream", fetch)
     try:
         assert (device.receive(print).claimed, checked) == (0, [])
         for _ in range(2):

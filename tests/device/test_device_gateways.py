@@ -175,7 +175,7 @@ from postseal.device import Device
 from postseal.device.receiving import claims, receive
 from postseal.errors import RequestLost
 claims.STOP_WAIT_S = own_device.EXIT_WAIT_S = 600.0
-receive.Receiver._check_streams = lambda *_: signal.raise_signal(signal.SIGTERM)
+receive.Blockers.check_streams = lambda *_: signal.raise_signal(signal.SIGTERM)
 def post(claimer, path, document, wait_s=0, http=None, original=claims.Claims.post):
     response = original(claimer, path, document, wait_s, http)
     if {step != "stream check"} and b'"envelope"' in response.body:

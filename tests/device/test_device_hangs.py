@@ -180,7 +180,7 @@ def test_an_empty_mount_point_does_not_swallow_a_result(plane: Plane, home: Path
 
 def test_an_orphaned_program_is_a_condition_only_while_it_has_its_lock(device: Device):
     with FileLock(device._home.program_lock("apollo")).hold(0, 0):
-        device._workers.receiver._find_orphans()
+        device._workers.receiver._blockers.find_orphans({"apollo"}, None)
         assert problems(device) == {"program in apollo": "program_running"}
     assert problems(device) == {}
 

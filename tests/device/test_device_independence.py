@@ -25,7 +25,7 @@ from several_projects import FORBIDDEN, PROJECTS, projects_in
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.device import Command, Device, Unreachable, background, client
 from postseal.device.network import http
-from postseal.device.receiving import claims, receive
+from postseal.device.receiving import claims, receive, settlements
 from postseal.device.receiving.claims import Claims
 from postseal.device.sending import sender, sync
 from postseal.device.storage.locks import FileLock
@@ -387,7 +387,7 @@ def hanging_settlement(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, brisk: None
 ) -> Iterator[SimpleNamespace]:
     """Holds apollo's settlements until `may_end` is set, and then responds with `response`."""
-    monkeypatch.setattr(receive, "SLOW_SETTLEMENT_S", 0.0)
+    monkeypatch.setattr(settlements, "SLOW_SETTLEMENT_S", 0.0)
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
     state = SimpleNamespace(hangs=threading.Event(), may_end=threading.Event(), response=None)
 
@@ -531,7 +531,7 @@ def delay_settlement(request: bytes, project: bytes) -> None:
 
 def test_a_crashed_project_runs_after_a_slow_settlement(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: another crash lost the settlement, and a healthy project's command lost an attempt."""
-    monkeypatch.setattr(receive, "SLOW_SETTLEMENT_S", 0.0)
+    monkeypatch.setattr(settlements, "SLOW_SETTLEMENT_S", 0.0)
     monkeypatch.setattr("postseal.device.receiving.watcher.Watcher.crashed_projects", property(lambda _: {"zeus"}))
     plane.deliver("sensor")
     plane.deliver("sensor", project="zeus")
@@ -545,7 +545,7 @@ def test_a_crashed_project_runs_after_a_slow_settlement(plane: Plane, device: De
 def test_a_command_that_arrives_during_the_upload_is_settled_before_the_return(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(receive, "SLOW_SETTLEMENT_S", 0.0)
+    monkeypatch.setattr(settlements, "SLOW_SETTLEMENT_S", 0.0)
     monkeypatch.setattr("postseal.device.client.UPLOAD_POLL_S", 0.01)
     monkeypatch.setattr(receive, "BUSY_POLL_S", 0.01)
     zeus_ran, uploads = threading.Event(), itertools.count()
@@ -566,10 +566,10 @@ def test_a_command_that_arrives_during_the_upload_is_settled_before_the_return(
 def test_claims_wait_for_a_settlement_that_a_gateway_keeps_refusing(device: Device):
     """They would use up the requests that a rate limit admits."""
     receiver, thread = device._workers.receiver, Mock(is_alive=Mock(side_effect=[True, True, False]))
-    receiver._wait_for_settlement(thread, 0)
+    receiver._settlements.wait_for(thread, 0)
     assert thread.join.call_count == 1
     receiver._settlements.spare.failed_s = time.monotonic()
-    receiver._wait_for_settlement(thread, 0)
+    receiver._settlements.wait_for(thread, 0)
     assert thread.join.call_count == 3
 
 
@@ -631,7 +631,8 @@ def test_a_failed_download_pauses_its_project_for_at_most_a_lease(
         with device.connected(print):
             until(lambda: is_blocked(device))
     receiver, has_others = device._workers.receiver, len(projects) > 1
-    assert receiver._skipped_until_s.get("apollo", 0) <= time.monotonic() + receiver._claims.lease_s * has_others
+    until_s = receiver._downloads._skipped_until_s.get("apollo", 0)
+    assert until_s <= time.monotonic() + receiver._claims.lease_s * has_others
     [advice] = [each.advice for each in device.status().conditions if each.code == "command_blocked"]
     assert re.search(r"tries again after [\d :-]+Z" if has_others else "tries again when the service", advice)
 

@@ -95,7 +95,7 @@ def test_the_end_of_another_block_stops_neither_downloads_nor_claims(
     with proxy(stall_apollo), device.connected(handle):
         try:
             until(lambda: bool(downloads))
-            [download] = device._workers.receiver._call.downloads.values()
+            [download] = device._workers.receiver._downloads.connections.values()
             with device.connected(handle if has_handler else None):
                 pass
             assert not download.connection.is_closed

@@ -50,7 +50,7 @@ def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
     open_socket = Connection._open_socket
 
     def fail_once(self: Connection, host: str, port: int) -> socket.socket:
-        downloads = device._workers.receiver._call.downloads.copy().values()
+        downloads = device._workers.receiver._downloads.connections.copy().values()
         if has_failed.is_set() or all(self is not each.connection for each in downloads):
             return open_socket(self, host, port)
         with self._connecting():
@@ -331,7 +331,7 @@ def test_a_lease_is_given_up_if_a_gateway_answers_503_only_for_its_command(
         set_url(device, f"http://127.0.0.1:{port}")
         for passed_s in (0, 1_000, 1_000, 1_000):
             pass_time(plane, monkeypatch, passed_s)
-            device._workers.receiver._skipped_until_s.clear()
+            device._workers.receiver._downloads._skipped_until_s.clear()
             with suppress(Unreachable):
                 device.receive(print)
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(2,)]

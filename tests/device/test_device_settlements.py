@@ -277,7 +277,7 @@ def receive_until(device: Device, handler: Callable[[Command], object], function
         dispatch.Failures.clear,
         watcher.Watcher.clear_crash,
         receive.Receiver._decide,
-        dispatch.Handling.take,
+        dispatch.Lease.make_settlement,
     ],
 )
 def test_a_stop_after_a_handler_keeps_its_result_and_its_attempt(

@@ -5,11 +5,11 @@ idempotency key and content, because a restored service can reuse a sequence, or
 """
 
 import threading
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any, Final
-from uuid import UUID
 
 from postseal import tracing
 from postseal.device.interrupts import holding
@@ -62,24 +62,36 @@ class ReceiveReport:
         return self.handled + self.duplicates + self.deferred + self.rejected
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class Lease:
-    """A delivery with its deadlines, by `uptime_s`."""
+    """A delivery with its deadlines, by `uptime_s`. It is unstarted, then taken, and then has a verdict."""
 
     delivery: Delivery
     last_start_s: float  # The delivery's expiry also limits this.
     ends_s: float
     duration_s: float
+    verdict: str = ""  # Set as soon as it is known, because a signal can end the call before `dispatch` returns.
+    _takers: Iterator[int] = field(default_factory=count)  # `next` is atomic, and a signal handler may call it.
 
     @property
     def is_late(self) -> bool:
         """Whether it is too late to start the handler."""
         return uptime_s() > self.last_start_s
 
-    def make_settlement(self, verdict: str) -> Settlement:
-        """Return the settlement that reports `verdict` for this lease."""
+    def take(self) -> bool:
+        """Return whether this is the first call. Only that caller may start or release the command."""
+        return next(self._takers) == 0
+
+    def conclude(self) -> bool:
+        """Release the command unless it was taken. Return whether it has a verdict."""
+        if not self.verdict and self.take():
+            self.verdict = "release"
+        return bool(self.verdict)
+
+    def make_settlement(self) -> Settlement:
+        """Return the settlement that reports the verdict."""
         fence = {name: getattr(self.delivery, name) for name in ("project", "sequence", "attempt", "token")}
-        return self.ends_s, {**fence, "verdict": verdict}
+        return self.ends_s, {**fence, "verdict": self.verdict}
 
 
 @dataclass(slots=True)
@@ -89,18 +101,10 @@ class Handling:
     handler: Handlers | None = None
     report: ReceiveReport = field(default_factory=ReceiveReport)
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
-    # The leases without a verdict or a handler. Only the thread that removes a lease may start or release it.
-    unstarted: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])
-    # The verdicts that `dispatch` is about to return. A signal can end the call before it does.
-    verdicts: dict[UUID, str] = field(default_factory=dict[UUID, str])
     is_working_locally: bool = False  # If the call is stopped now, the network is not to blame.
     # Guards the waiting results. It is reentrant, because a signal handler takes it in `Receiver.prepare_exit`.
     # The lambda looks up the class late, because gevent may replace it after this import.
     lock: threading.RLock = field(default_factory=lambda: threading.RLock())  # noqa: PLW0108
-
-    def take(self, lease: Lease) -> bool:
-        """Remove the lease from `unstarted`. Return False if an exit has taken it first."""
-        return self.unstarted.pop(lease.delivery.delivery, None) is not None
 
 
 def full_of_results_condition(projects: set[str]) -> Condition:
@@ -139,11 +143,13 @@ class Dispatcher:
             self.watcher.clear_crash(delivery, is_ordered=delivery.ordered)
         return verdict
 
-    def clean_up(self, delivery: Delivery, verdict: str) -> None:
-        """Repeat the last steps of `dispatch`, which a signal may have skipped."""
-        self.watcher.end(delivery)
+    def clean_up(self, lease: Lease) -> None:
+        """Repeat the last steps of `dispatch`, which a signal may have skipped after the verdict."""
+        if lease.verdict in ("", "release"):
+            return
+        self.watcher.end(delivery := lease.delivery)
         self.watcher.clear_crash(delivery, is_ordered=delivery.ordered)
-        if verdict != "retry":
+        if lease.verdict in ("delivered", "reject"):
             self.failures.clear(delivery)
 
     def _handle(self, call: Handling, lease: Lease) -> str:
@@ -168,19 +174,17 @@ class Dispatcher:
         if earlier is not None:
             report.duplicates += 1
             # Store the result again, because a restored service may lack it. Any other service keeps the first one.
-            return self._record(
-                call, delivery, Result(command.sequence, identity, digest, result_event(command, earlier))
-            )
+            return self._record(call, lease, Result(command.sequence, identity, digest, result_event(command, earlier)))
         if command.kind == OUTBOX_RETRY:
             handler = self._retry_rejected
         elif command.project in self.find_full_projects():  # One claim can have many commands.
             return "release"
         # The disk may have failed during the long poll. The verification may have waited for the key set.
-        if handler is None or not self._is_writable(call) or lease.is_late or not call.take(lease):
+        if handler is None or not self._is_writable(call) or lease.is_late or not lease.take():
             return "release"
-        return self._run(call, delivery, handler, command, digest)
+        return self._run(call, lease, handler, command, digest)
 
-    def _run(self, call: Handling, delivery: Delivery, handler: Handlers, command: Command, digest: bytes) -> str:
+    def _run(self, call: Handling, lease: Lease, handler: Handlers, command: Command, digest: bytes) -> str:
         """Run the handler and record its result, even if a signal arrives in between. Return the verdict."""
         identity, result = bytes.fromhex(command.event_identity), None
         try:
@@ -189,28 +193,21 @@ class Dispatcher:
             except HandlerNotStarted:
                 raise
             except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
-                return self._defer(call, delivery, command, error)
-            verdict = self._record(call, delivery, result)
+                return self._defer(call, lease, command, error)
+            verdict = self._record(call, lease, result)
         except BaseException as error:
-            if delivery.delivery not in call.verdicts:
-                self._record_interrupted(call, delivery, result, error)
+            if result and not lease.verdict:  # The signal may have ended a long wait for the outbox.
+                self._record(call, lease, result, skips_outbox=True)
+            elif not lease.verdict:
+                self.watcher.on_handler_exit(lease.delivery, error)
             raise
         call.report.rejected += result.is_rejected
         call.report.handled += not result.is_rejected
         return verdict
 
-    def _record_interrupted(
-        self, call: Handling, delivery: Delivery, result: Result | None, error: BaseException
-    ) -> None:
-        """Record the handler's result, or else its exit, after `error` has left the command without a verdict."""
-        if result:  # The signal may have ended a long wait for the outbox.
-            self._record(call, delivery, result, skips_outbox=True)
-        else:
-            self.watcher.on_handler_exit(delivery, error)
-
-    def _defer(self, call: Handling, delivery: Delivery, command: Command, error: Exception) -> str:
+    def _defer(self, call: Handling, lease: Lease, command: Command, error: Exception) -> str:
         """Report a handler's failure, and return the verdict."""
-        verdict = call.verdicts[delivery.delivery] = "retry"
+        lease.verdict, delivery = "retry", lease.delivery
         log.error("command %s failed and may be retried", command.id, exc_info=error)
         if isinstance(error, HomeUnusable | HandlerUnusable):
             self.failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
@@ -219,7 +216,7 @@ class Dispatcher:
             advice = "Unless the command has ended since, the service retries it. See the application's log."
             self.failures.report(delivery, "handler_failed", problem, advice)
         call.report.deferred += 1
-        return verdict
+        return lease.verdict
 
     def _refuse(self, delivery: Delivery, refused: Refused, report: ReceiveReport) -> str:
         """Return the verdict for a delivery that failed verification."""
@@ -244,14 +241,13 @@ class Dispatcher:
         report.rejected += 1
         return "invalid"
 
-    def _record(self, call: Handling, delivery: Delivery, result: Result, *, skips_outbox: bool = False) -> str:
+    def _record(self, call: Handling, lease: Lease, result: Result, *, skips_outbox: bool = False) -> str:
         """Store a result and return its verdict. If the disk does not record the result, the verdict is `retry`."""
         with holding(call.lock):
             is_stored = self._results.store(result, skips_outbox=skips_outbox)
-            verdict = ("reject" if result.is_rejected else "delivered") if is_stored else "retry"
-            call.verdicts[delivery.delivery] = verdict
-        self.failures.clear(delivery)
-        return verdict
+            lease.verdict = ("reject" if result.is_rejected else "delivered") if is_stored else "retry"
+        self.failures.clear(lease.delivery)
+        return lease.verdict
 
     def _retry_rejected(self, command: Command) -> dict[str, int]:
         return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}

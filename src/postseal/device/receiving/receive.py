@@ -1,16 +1,18 @@
 """Receiving commands: claim them, pass each to `dispatch`, and settle them. One process receives at a time.
 
-A connected device handles each project's commands in a thread of their own. While that thread runs, claims skip the
-project, which keeps its commands in order and leaves their attempts unused. That thread also downloads the commands
-of a lost claim and settles, on connections of its own, because either request may hang.
-Without threads, a project whose request fails is paused until the call ends, and the call then raises that error.
-With several projects, such a call uses threads only for settlements. It serves the other projects while one hangs.
+A *call* holds the `receiving` lock, and repeats the round of `_claim_and_handle`. A project that cannot take a command
+is left out of the claims, which keeps its commands in order and leaves their attempts unused. A call has two modes:
+
+* With threads, as in a `connected()` block, each project handles, downloads and settles in a thread of its own.
+  The calling thread only claims, until all these threads have ended.
+* Without threads, the calling thread does that work. A project whose request fails is paused until the call ends, and
+  the call then raises that error. With several projects, only settlements use threads, because they may hang.
+
+With `on_slow`, a call starts without threads, but runs the handlers in one thread at a time. Once a handler is slow,
+the call switches to threads, and ignores `stop`.
 
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
-
-With `on_slow`, a call behaves like one without threads until a handler is slow. It then behaves like a connected
-device, and ignores `stop`. The handlers always run outside the calling thread.
 """
 
 import math
@@ -19,43 +21,34 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty
-from typing import Final, cast
-from uuid import UUID
+from typing import Final
 
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.interrupts import holding
 from postseal.device.keys import KEYRING_ADVICE, is_waiting_for_keyring
-from postseal.device.logs import name_projects
 from postseal.device.network.connection import TimedOut
 from postseal.device.network.failover import MAX_ADDRESSES
-from postseal.device.network.http import NEW_NAME, Backoff, HttpClient
+from postseal.device.network.http import Backoff, HttpClient
 from postseal.device.network.responses import LONGEST_PAUSE_S
-from postseal.device.receiving.claims import (
-    LEASE_MARGIN_S,
-    SHORT_POLLS_S,
-    Claim,
-    Claims,
-    Delay,
-    Download,
-    is_blocked,
-)
+from postseal.device.receiving.blockers import Blockers
+from postseal.device.receiving.claims import LEASE_MARGIN_S, SHORT_POLLS_S, Claim, Claims, Delay
 from postseal.device.receiving.commands import HandlerNotStarted, Handlers
 from postseal.device.receiving.dispatch import RETRY_OVERDUE_S, Dispatcher, Handling, Lease, ReceiveReport
+from postseal.device.receiving.downloads import Downloads
 from postseal.device.receiving.results import Results, prune_received
-from postseal.device.receiving.settlements import Settlement, Settlements
+from postseal.device.receiving.settlements import Settlements
 from postseal.device.receiving.trust import TrustedKeys
-from postseal.device.receiving.watcher import CANCEL_ADVICE, Attempt, end_overdue_orphan
-from postseal.device.sending.outbox import Outbox, Stream
-from postseal.device.sending.sender import fetch_stream
+from postseal.device.receiving.watcher import Attempt
+from postseal.device.sending.outbox import Outbox
 from postseal.device.storage.home import Home
-from postseal.device.storage.locks import FileLock, IdentityChanged
+from postseal.device.storage.locks import IdentityChanged
 from postseal.device.storage.store import Store
 from postseal.device.system import is_interruption, start_timer, uptime_s
-from postseal.errors import RETRIES, DeviceError, Reason, RequestLost, Unreachable
+from postseal.errors import DeviceError, RequestLost, Unreachable
 
 MAX_CLAIM_SIZE: Final = 20
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
@@ -63,8 +56,6 @@ MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one comman
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 RECORD_WAIT_S: Final = 5.0  # How long an exit waits for a result. It must exceed `store.STOPPING_TIMEOUT_S`.
 SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the handlers of one call may delay other work.
-SLOW_SETTLEMENT_S: Final = 3.0  # Other projects wait for a settlement this long, plus twice the latency.
-CHECK_WAIT_S: Final = 3.0  # How long all stream checks of a receiver together may delay its commands.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
 HEAD_START_S: Final = 1.0  # How long a claim waits for repeated settlements. A rate limit may admit only one request.
 DOWNLOAD_POLL_S: Final = 5.0  # The time between claims during a download, which may need all of a slow link.
@@ -72,7 +63,6 @@ FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of 
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
-BLOCKED_ADVICE: Final = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
 BLOCK_ENDED: Final = "a `connected()` block ended"
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
@@ -97,9 +87,8 @@ class _Call(Handling):
     may_claim: bool = True
     has_tried_release: bool = False  # A second try would only delay the stop.
     omitted: set[str] = field(default_factory=set[str])  # Projects whose omitted commands have not started yet.
-    undecided: dict[UUID, Lease] = field(default_factory=dict[UUID, Lease])  # Like `unstarted`, plus running leases.
+    leases: set[Lease] = field(default_factory=set[Lease])  # From their arrival until `Settlements` has the verdict.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
-    downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     # The lambda looks up the class late, because gevent may replace it after this import.
     ended: queue.SimpleQueue[_Ended] = field(default_factory=lambda: queue.SimpleQueue())  # noqa: PLW0108
     errors: dict[str, Exception] = field(default_factory=dict[str, Exception])  # Without threads, by project.
@@ -114,30 +103,19 @@ class Receiver:
     def __init__(
         self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer, results: Results
     ) -> None:
-        self._outbox, self._results = outbox, results
-        self._home, self._store, self._http, self._claims = home, store, http, Claims(http, renewer)
+        self._home, self._store, self._outbox, self._http, self._results = home, store, outbox, http, results
         self._conditions, self._keys = home.conditions, TrustedKeys(store, http, home.conditions)
-        self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
-        self._disabled, self._is_retired = set[str](), False  # According to the latest claim.
-        self._checked_projects, self._check_left_s = set[str](), CHECK_WAIT_S
-        self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
-        self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
-        self._settling: dict[str, threading.Thread] = {}  # Slow settlements of calls without threads, by project.
-        self._has_received = False  # Whether a command has arrived since the start or the last abandoned call.
-        self.delay = Delay(home.conditions)
+        self._claims, self._blockers = Claims(http, renewer), Blockers(home, store, outbox, http)
+        self._downloads = Downloads(self._claims, http, home, outbox)
         self._settlements = Settlements(self._claims, http, home)
         self._call, self._dispatcher = _Call(), Dispatcher(home, store, outbox, results, self._keys)
         self._watcher, self._failures = self._dispatcher.watcher, self._dispatcher.failures
+        self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
+        self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
+        self._has_received = False  # Whether a command has arrived since the start or the last abandoned call.
+        self.delay = Delay(home.conditions)
 
-    @property
-    def is_handling(self) -> bool:
-        """Whether a handler is running."""
-        return bool(self._watcher.running)
-
-    @property
-    def is_awaiting_response(self) -> bool:
-        """Whether a call is running, and waits neither for a handler nor for a new command."""
-        return self._call.thread_id is not None and not self.is_handling and uptime_s() >= self._claims.poll_ends_s
+    # The course of a call
 
     def receive(
         self,
@@ -173,6 +151,7 @@ class Receiver:
         ):
             if is_locked:
                 self._settlements.resume(read_identity(self._store))
+                self._downloads.connections.clear()  # A forked child inherits these, but not the threads.
                 self._call = _Call(
                     handler,
                     report,
@@ -189,49 +168,6 @@ class Receiver:
             stop.wait(SHORT_POLL_PAUSE_S)
         return report
 
-    def report_interruption(self, cause: str) -> None:
-        """Report an abandoned call. A short run may end before any request times out, and would leave no condition."""
-        self._has_received = False
-        if is_waiting_for_keyring(self._call.thread_id):
-            text = f"receiving: {cause} while it waited for the system's keyring"
-            self._conditions.report("claiming", "interrupted", text, KEYRING_ADVICE)
-        elif "receiving" not in self._conditions.logged:
-            text = f"receiving: {cause} while it waited for the service"
-            self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
-
-    def prepare_exit(self) -> None:
-        """Wait for the results that other threads are recording, and let no further command start."""
-        self._store.is_stopping = True  # A result that cannot enter the outbox soon goes into the reserved file.
-        self._call.lock.acquire(timeout=RECORD_WAIT_S)  # The lock is never released.
-
-    def release_unstarted(self) -> None:
-        """Before an immediate exit, save the verdicts so far, and a release for each command that waits."""
-        call, further = self._call, [lease.make_settlement(verdict) for lease, verdict in self._list_finished()]
-        with suppress(KeyError):
-            while True:
-                further.append(call.unstarted.popitem()[1].make_settlement("release"))
-        is_blocked_by_settlement = self._settlements.may_hang and not (further or call.threads or self.is_handling)
-        if call.thread_id is not None and not is_blocked_by_settlement:
-            self._settlements.save(*further)
-
-    def release_missing(self, *, is_call_abandoned: bool) -> None:
-        """After a stop, try to release the commands that were claimed but have not arrived.
-
-        An abandoned call still holds the lock, and the process may exit before that call releases them.
-        """
-        if is_call_abandoned:
-            self._claims.release_missing(self._find_unsettled())
-        elif (self._claims.lost or self._claims.downloads) and not self._call.has_tried_release:
-            with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):
-                self._claims.release_missing(self._find_unsettled())
-
-    def _find_unsettled(self) -> set[tuple[str, str]]:
-        """Return the project and token of each command that has arrived, until the service confirms its verdict."""
-        # Another thread may be moving a lease from the first collection to the second, so read them in that order.
-        undecided = {(lease.delivery.project, lease.delivery.token) for lease in self._call.undecided.copy().values()}
-        unconfirmed = self._settlements.unconfirmed.copy().items()
-        return undecided | {(project, str(item["token"])) for project, own in unconfirmed for _, item in own}
-
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.
 
@@ -239,41 +175,6 @@ class Receiver:
         """
         self._left_to_application, self._claims.size = set(skip), 1
         return self.receive(None, wait_s=0, stop=stop).handled > 0
-
-    def is_serving_other(self, stop: threading.Event) -> bool:
-        """Whether a call is running that `stop` does not end, such as the call of another `connected()` block."""
-        return self._call.thread_id is not None and self._claims.stop is not stop
-
-    def finish_downloads(self) -> bool:
-        """Make no new claim in this call. Return whether commands that a claim has omitted are still to start."""
-        self._call.may_claim = False
-        return bool(self._call.omitted)
-
-    def abort_downloads(self) -> None:
-        """End the downloads in the projects' threads if their call was stopped. Another block's call goes on."""
-        if self._claims.stop.is_set():
-            for http in self._call.downloads.copy().values():
-                http.close()
-
-    def report_abandoned_requests(self) -> None:
-        """Report the requests that a stop is about to abort. Otherwise short runs would leave no condition."""
-        if not self._claims.stop.is_set():
-            return
-        if 0 < self._claims.poll_ends_s <= uptime_s():  # A claim is in flight, and it does not wait for a command.
-            self.report_interruption(BLOCK_ENDED)
-        for project in self._settlements.connections.copy():
-            if (subject := f"settling in {project}") not in self._conditions.logged:
-                text = f"{subject}: {BLOCK_ENDED} while it waited for the service"
-                self._conditions.report(subject, "interrupted", text, INTERRUPTED_ADVICE)
-
-    def find_connection(self) -> HttpClient | None:
-        """Return a connection that one of the projects' threads is using."""
-        return next(iter((self._call.downloads | self._settlements.connections).values()), None)
-
-    def close(self) -> None:
-        """Close the connections for settlements."""
-        for http in (self._settlements.spare, *self._settlements.connections.copy().values()):
-            http.close()
 
     def _run_call(self, wait_s: int, *, is_short_poll: bool) -> Exception | None:
         """Claim, handle and settle under the lock. Return the error of a failed settlement, and raise any other."""
@@ -308,60 +209,15 @@ class Receiver:
                 if may_save := not (is_interrupted and self._settlements.may_hang):
                     self._settlements.save(with_tokens=not is_stopped)
             if is_stopped:
-                self._release_after_stop(may_save=may_save)
+                call.has_tried_release = True
+                self._claims.release_missing(self._find_unsettled())
+                if may_save and self._claims.list_lost_tokens():  # The release has failed, so the next receiver tries.
+                    self._settlements.save()
         errors = call.errors.copy()
         for project, error in errors.items():
             if f"settling in {project}" not in self._conditions.logged:
                 raise error
         return next(iter(errors.values()), None)
-
-    def _release_after_stop(self, *, may_save: bool) -> None:
-        """Release the commands that have not arrived. If that fails, leave them to the next receiver."""
-        self._call.has_tried_release = True
-        self._claims.release_missing(self._find_unsettled())
-        if may_save and self._claims.list_lost_tokens():
-            self._settlements.save()
-
-    def _follow_threads(self) -> None:
-        """Claim until all threads have ended. No error may release the lock while a handler runs."""
-        busy, pause_s, backoff, failure = self._call.threads, BUSY_POLL_S, Backoff(), None
-        while busy:
-            downloaded, least_s = None, DOWNLOAD_POLL_S if self._call.downloads else 0
-            with suppress(Empty):
-                project, downloaded = self._call.ended.get(timeout=max(pause_s, least_s))
-                del busy[project]
-                if not downloaded:
-                    self._call.omitted.discard(project)
-            if not downloaded and not (busy and self._call.ended.empty()):
-                continue  # One claim serves all projects that have finished. On a slow link, each claim takes long.
-            try:
-                if downloaded or self._list_projects() - {*busy}:  # `watch` must not clear without a request.
-                    with self._conditions.watch("receiving", self._claims.stop):
-                        if downloaded:
-                            self._handle_claim(downloaded)
-                        if self._list_projects() - {*busy}:
-                            self._claim_and_handle(0)
-                    pause_s, backoff, failure = BUSY_POLL_S, Backoff(), None
-            except Exception as error:  # noqa: BLE001 - it is reported as a condition
-                pause_s, failure = BUSY_POLL_S + backoff.pause_after(error), error
-        if self.on_slow and isinstance(failure, Unreachable):
-            failure = None  # The outage may have ended. The caller claims again, because a command has run.
-        if failure := self._call.thread_error or failure:  # The caller would otherwise clear the condition.
-            raise failure
-
-    def _follow_settlements(self) -> None:
-        """Serve the other projects until the slow settlements have ended. A later call takes over any that remain."""
-        call, stop, uploaded = self._call, self._claims.stop, 0
-        max_claimed = call.report.claimed + MAX_CLAIMS
-        while self._settling and not (call.has_threads or stop.is_set()) and call.report.claimed < max_claimed:
-            if call.upload and call.report.claimed > uploaded:
-                uploaded = call.report.claimed
-                call.upload()
-            self._wait_for_settlement(next(iter(self._settling.values())), BUSY_POLL_S)
-            self._claim_and_handle(0)
-        if call.finishes_claim and not call.has_threads:  # The program may exit after this call.
-            for thread in self._settling.values():
-                thread.join()
 
     def _claim_and_handle(self, wait_s: int) -> None:
         """Claim again while the claims are full and grow, or a settlement may have freed the next command."""
@@ -375,7 +231,7 @@ class Receiver:
                 return
             self._dispatcher.require_room(self._call)
             self._keys.refresh()
-            self._settling = {project: thread for project, thread in self._settling.items() if thread.is_alive()}
+            self._settlements.slow = {each: slow for each, slow in self._settlements.slow.items() if slow.is_alive()}
             if self._settlements.unconfirmed:
                 self._settle(set())
             is_omitted = self._call.has_threads and (lost := self._claims.lost) and lost.listing
@@ -410,31 +266,7 @@ class Receiver:
             if is_stuck or self._call.handler is None or self._call.has_threads or not may_have_more:
                 return
 
-    def _settle_at_next_address(self) -> None:
-        """Repeat failed settlements before the call ends. The next process would start at the same address again."""
-        errors, connection, abandoned = self._call.errors, self._http.connection, 0
-        for _ in range(2 * MAX_ADDRESSES if connection.has_other_address else 0):  # See rule 2 of `failover`.
-            failed = {project: errors[project] for project in errors.keys() & self._settlements.unconfirmed.keys()}
-            http = self._settlements.spare if self._has_other_projects() else self._http
-            abandoned += not http.failover.has_stayed
-            if not failed or abandoned >= min(len(connection.addresses), MAX_ADDRESSES) or self._claims.stop.is_set():
-                return
-            if http.connection.address != connection.address:  # Working claims would draw the settlements back.
-                self._http.leave_address(RequestLost("a settlement has failed"))
-            for project in failed:
-                del errors[project]
-            try:
-                self._claim_and_handle(0)
-                self._follow_settlements()
-            except Unreachable as error:  # The caller must still upload the results, and report the first fault.
-                errors |= {name: failed[name] if name in self._settlements.unconfirmed else error for name in failed}
-                return
-
-    def _clear_failure(self, claim: Claim) -> None:
-        """Clear the `receiving` condition as soon as a valid command arrives, without waiting for the handlers."""
-        self._has_received = True
-        if self._conditions.get("receiving") and not self._keys.is_damaged(claim.items[0]):
-            self._conditions.clear("receiving")
+    # Claiming
 
     def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
         """Return whether to claim again. `count` claims preceded the failed one, and `address` had worked last."""
@@ -452,6 +284,7 @@ class Receiver:
         return not count and (wait_s != 1 or self._http.session.last_response.address != address)
 
     def _claim(self, wait_s: int) -> Claim | None:
+        """Claim for the projects that can take a command. Return None if the commands must be downloaded."""
         call = self._call
         if call.upload and (
             self._watcher.crashed_projects - call.postponed or self._outbox.projects_full_of_results() - call.still_full
@@ -460,19 +293,7 @@ class Receiver:
             call.still_full = self._outbox.projects_full_of_results()
         if self._watcher.crashed_projects:
             self._claims.size = 1  # A command that kills the process must not use up others' attempts.
-        skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
-        orphaned, full = self._find_orphans(), self._dispatcher.find_full_projects()
-        wait_s = min(wait_s, FULL_WAIT_S) if full else wait_s
-        if call.threads:
-            wait_s = 0  # A thread's project gets its next command only from a new claim.
-        elif unfinished := {*orphaned, *self._claims.downloads, *self._settlements.unconfirmed}:
-            retry_s = min(self._retries[each][0] if each in self._retries else 0 for each in unfinished)
-            wait_s = min(wait_s, math.ceil(max(BUSY_POLL_S, retry_s - time.monotonic())))
-        skipped.update(orphaned, call.threads, call.postponed, self._left_to_application, self._find_waiting_projects())
-        skipped.update(self._claims.downloads.copy(), self._settling, self._settlements.find_late_projects())
-        skipped.update(full, self._dispatcher.find_conflicts())
-        if self._keys.are_replaced:  # Every command would fail verification and lose an attempt.
-            skipped.update(self._list_projects())
+        skipped, wait_s = self._plan_claim(wait_s)
         selection, streams = dict[str, object](skip=sorted(skipped)), self._outbox.streams()
         if len(skipped) > MAX_NAMED_PROJECTS:
             others = [stream.project for stream in streams if stream.project not in skipped]
@@ -494,7 +315,7 @@ class Receiver:
         if not claim:
             return None
         self._conditions.set_service_time(self._http.session.now_ms())
-        self._report_disabled(claim, streams)
+        self._blockers.report_disabled(claim, streams)
         if call.handler is not None:
             self._conditions.clear("receiver")
             self._conditions.expire("claiming", claim.lease_s)  # Until then, an abandoned lease may hide a command.
@@ -502,43 +323,22 @@ class Receiver:
         self._forget_ended(claim, skipped)
         return claim
 
-    def _forget_ended(self, claim: Claim, skipped: set[str]) -> None:
-        """Forget the problems of commands that the claim would have repeated if they had not ended."""
-        unchecked = skipped | {*claim.disabled, *(item.project for item in claim.items if item.attempt > 1)}
-        # A full claim may have left out a due command. But under steady traffic, every claim may be full.
-        unsettled_s = self._claims.lease_s + LEASE_MARGIN_S if self._claims.had_room(claim) else RETRY_OVERDUE_S
-        self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
-        self._failures.expire(unchecked, unsettled_s, self._settlements.unconfirmed)
-
-    def _report_disabled(self, claim: Claim, streams: list[Stream]) -> None:
-        """Report the disabled destinations. When they change, ask the service whether the device was retired."""
-        if set(claim.disabled) != self._disabled:
-            self._disabled, self._is_retired = set(claim.disabled), False
-            if claim.disabled and not claim.items:  # A retired device gets no commands.
-                with suppress(DeviceError):
-                    remote = fetch_stream(self._http, self._store, claim.disabled[0])
-                    self._is_retired = bool(remote and remote.retired)
-        if not claim.disabled:
-            self._conditions.clear("destination")
-            return
-        problem = f"deliveries to this device are disabled in {name_projects(claim.disabled)}"
-        advice = (
-            "Ask an operator to enable the destination. If it was deleted, the operator runs"
-            " `postseal destination create TENANT PROJECT DEVICE --mode pull`."
-            " A retired device needs a new name and code."
-        )
-        codes = [stream.blocked for stream in streams] + [each.code for each in self._conditions.current()]
-        if self._is_retired or Reason.STREAM_RETIRED in codes:
-            problem, advice = "this device was retired, so it gets no commands", NEW_NAME
-        self._conditions.report("destination", "destination_disabled", problem, advice)
-
-    def _list_projects(self) -> set[str]:
-        """Return the projects that may get commands. A restored service may serve one that the device has left."""
-        return {stream.project for stream in self._outbox.streams(with_retained=True)}
-
-    def _has_other_projects(self) -> bool:
-        """Whether commands of other projects may run during a settlement. After a crash, they could lose it."""
-        return self._call.handler is not None and len(self._list_projects()) > 1 and not self._watcher.crashed_projects
+    def _plan_claim(self, wait_s: int) -> tuple[set[str], int]:
+        """Return the projects that the next claim must skip, and how long it may wait before they need a new look."""
+        call, full = self._call, self._dispatcher.find_full_projects()
+        orphaned = self._blockers.find_orphans(self._list_idle_projects(), self.program_timeout_s)
+        wait_s = min(wait_s, FULL_WAIT_S) if full else wait_s
+        if call.threads:
+            wait_s = 0  # A thread's project gets its next command only from a new claim.
+        elif unfinished := {*orphaned, *self._claims.downloads, *self._settlements.unconfirmed}:
+            retry_s = min(self._retries[each][0] if each in self._retries else 0 for each in unfinished)
+            wait_s = min(wait_s, math.ceil(max(BUSY_POLL_S, retry_s - time.monotonic())))
+        skipped = {*call.threads, *call.postponed, *self._left_to_application, *self._find_waiting_projects()}
+        skipped.update(self._downloads.find_skipped_projects(), orphaned, full, self._dispatcher.find_conflicts())
+        skipped.update(self._settlements.slow, self._settlements.find_late_projects())
+        if self._keys.are_replaced:  # Every command would fail verification and lose an attempt.
+            skipped.update(self._list_projects())
+        return skipped, wait_s
 
     def _find_waiting_projects(self) -> set[str]:
         """Return the crashed projects while a thread runs, because another crash would interrupt that thread's command.
@@ -551,121 +351,85 @@ class Receiver:
         since_s = max([call.busy_since_s, *(call.threads[each] for each in crashed & {*call.threads})])
         return crashed if call.threads and uptime_s() < since_s + self._claims.lease_s else set()
 
-    def _find_orphans(self) -> set[str]:
-        """Report and return the projects whose `--exec` program has outlived an earlier receiver."""
-        orphaned: set[str] = set()
-        for project in self._list_projects() - {*self._call.threads}:
-            lock, subject = FileLock(file := self._home.program_lock(project)), f"program in {project}"
-            if lock.is_held(is_strict=True) and not end_overdue_orphan(file, project, self.program_timeout_s):
-                orphaned.add(project)
-                problem = f"commands of {project} wait until the program of an earlier receiver has ended"
-                advice = f"If it hangs, end process {lock.holder_pid or f'that has {file} open'}."
-                self._conditions.report(subject, "program_running", problem, advice)
-            else:
-                self._conditions.clear(subject)
-        return orphaned
-
-    def _check_streams(self, leases: list[Lease]) -> None:
-        """Look for a sequence conflict before a project's first command, because a single call syncs only afterwards.
-
-        The commands run if a check fails or is slow, and no further check follows.
-        """
-
-        def check(ends_s: float) -> None:
-            with suppress(DeviceError, IdentityChanged):
-                for project in projects:
-                    remote = fetch_stream(http, self._store, project)
-                    if remote and remote.highest > remote.replay_floor:  # Another process may have sent meanwhile.
-                        self._outbox.block(project, Reason.SEQUENCE_CONFLICT, if_behind=remote.highest)
-                self._check_left_s = ends_s - uptime_s()
-
-        if self._call.handler is None or self._call.has_threads:  # A sync accompanies these calls.
-            return
-        projects, left_s = {lease.delivery.project for lease in leases} - self._checked_projects, self._check_left_s
-        wait_s = min([left_s, *((lease.last_start_s - uptime_s()) / 10 for lease in leases)])
-        if projects and wait_s > 0 and not self._claims.stop.is_set():
-            self._checked_projects, self._check_left_s = self._checked_projects | projects, 0.0
-            with suppress(Unreachable), closing(HttpClient(self._http.session)) as http:
-                http.may_repeat = False  # Repeats of a throttled request could pause the settlements.
-                start_timer(0, check, uptime_s() + left_s).join(wait_s)  # No timeout can end a hanging DNS lookup.
-
-    def _find_paused_projects(self) -> set[str]:
-        """Return the projects whose download or settlements must not be repeated now."""
-        paused = [project for project, (retry_s, _) in self._retries.copy().items() if time.monotonic() < retry_s]
-        return {*self._settling, *([*self._call.threads, *paused] if self._call.has_threads else self._call.errors)}
+    def _forget_ended(self, claim: Claim, skipped: set[str]) -> None:
+        """Forget the problems of commands that the claim would have repeated if they had not ended."""
+        unchecked = skipped | {*claim.disabled, *(item.project for item in claim.items if item.attempt > 1)}
+        # A full claim may have left out a due command. But under steady traffic, every claim may be full.
+        unsettled_s = self._claims.lease_s + LEASE_MARGIN_S if self._claims.had_room(claim) else RETRY_OVERDUE_S
+        self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
+        self._failures.expire(unchecked, unsettled_s, self._settlements.unconfirmed)
 
     def _recover_claim(self) -> bool:
         """Download and handle the commands of lost claims, and return whether there are any."""
         downloads = {each.first.project: each for each in self._claims.recover(self._find_paused_projects())}
         # A project that failed before goes last, because its request may take until the other leases end.
         for project in sorted(downloads, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
-            if project in self._settling:  # Only that thread may change the project's settlements.
+            if project in self._settlements.slow:  # Only that thread may change the project's settlements.
                 continue
             if self._call.has_threads:
                 if downloads[project].claim.is_harmless:
                     self._call.omitted.add(project)
-                self._start_thread(project, partial(self._download_on_own_connection, downloads[project]))
-            elif claim := self._download(downloads[project], self._http):
-                self._handle_claim(claim)
+                self._start_thread(project, partial(self._downloads.fetch_on_own_connection, downloads[project]))
+                continue
+            try:
+                claim = self._downloads.fetch(downloads[project], self._http)
+            except Unreachable as error:
+                self._call.errors[project] = error
+            else:
+                if claim:
+                    self._handle_claim(claim)
         return bool(downloads)
 
-    def _download_on_own_connection(self, download: Download) -> Claim | None:
-        http = self._call.downloads[download.first.project] = HttpClient(self._http.session)
-        http.on_activity, http.on_delay = self._home.show_receiving, self._http.on_delay
-        http.on_refusal = partial(self._report_refusal, download.first)
-        try:
-            return self._download(download, http)
-        finally:
-            self._call.downloads.pop(download.first.project).close()
+    def _list_projects(self) -> set[str]:
+        """Return the projects that may get commands. A restored service may serve one that the device has left."""
+        return {stream.project for stream in self._outbox.streams(with_retained=True)}
 
-    def _report_refusal(self, attempt: Attempt, error: Unreachable) -> None:
-        """Report a download while it is repeated, because the repeats can outlast the lease or the process."""
-        if is_blocked(error):
-            problem = f"a command does not get through ({error.problem})"
-            self._failures.report(attempt, "command_blocked", problem, f"{BLOCKED_ADVICE} {CANCEL_ADVICE}")
+    def _list_idle_projects(self) -> set[str]:
+        return self._list_projects() - {*self._call.threads}
 
-    def _download(self, download: Download, http: HttpClient) -> Claim | None:
-        project, subject = download.first.project, f"commands of {download.first.project}"
-        earlier = self._conditions.get(subject)
-        if not (earlier or download.claim.is_harmless):  # The process may end during the download.
-            advice = (
-                "Unless this process still downloads the command, the service repeats it after its lease."
-                " If this persists, check the link's speed, and look for a firewall or proxy."
-            )
-            text = f"a command was lost in transit: {download.first}"
-            self._conditions.report(subject, "unreachable", text, advice, delivery=str(download.first.delivery))
-        try:
-            claim = self._claims.download(download, http)
-        except Unreachable as error:
-            if project not in self._claims.downloads:
-                self._skip_project(download.first, error)
-            elif self._call.has_threads:
+    def _find_paused_projects(self) -> set[str]:
+        """Return the projects whose download or settlements must not be repeated now."""
+        if not self._call.has_threads:
+            return {*self._settlements.slow, *self._call.errors}
+        paused = [project for project, (retry_s, _) in self._retries.copy().items() if time.monotonic() < retry_s]
+        return {*self._settlements.slow, *self._call.threads, *paused}
+
+    # Handling
+
+    def _handle_claim(self, claim: Claim) -> None:
+        """Handle and settle the commands, or start the threads that do so."""
+        call, self._has_received = self._call, True
+        if self._conditions.get("receiving") and not self._keys.is_damaged(claim.items[0]):
+            self._conditions.clear("receiving")  # The handlers may take long.
+        leases, projects = self._secure_leases(claim), dict.fromkeys(item.project for item in claim.items)
+        call.report.projects.update(projects)
+        if not (call.handler is None or call.has_threads or self._claims.stop.is_set()):
+            self._blockers.check_streams(leases)  # A sync accompanies the other calls.
+        call.leases.update(leases)
+        self._claims.unstarted = None  # From here on, each lease gets its own verdict.
+        if call.has_threads or self.on_slow:
+            waiting = leases
+            try:
+                for project in projects:
+                    own = [lease for lease in leases if lease.delivery.project == project]
+                    self._start_thread(project, partial(self._handle_leases, own, leases))
+                    waiting = [lease for lease in waiting if lease not in own]
+                    if not call.has_threads:
+                        self._wait_for_thread(project)
+            except DeviceError:  # No thread can start.
+                self._conclude(waiting)
                 raise
-            else:
-                self._call.errors[project] = error
-            return None
-        if not (earlier or claim) and (latest := self._conditions.get(subject)) and latest.code == "command_blocked":
-            return None  # The lease has ended during the repeats, so the next attempt may be blocked too.
-        if (not earlier or (claim and earlier.code == Unreachable.code)) and project not in self._claims.downloads:
-            self._conditions.clear(subject)
-        return claim
-
-    def _skip_project(self, attempt: Attempt, error: Unreachable) -> None:
-        """Report a command that does not get through, and leave its project out of the claims for one lease.
-
-        The pause gives the other projects a turn, and lets a single `receive` return.
-        A connected device with one project does not pause.
-        """
-        retry, lease_s = "when the service repeats the command", self._claims.lease_s
-        if not self._call.has_threads or len(self._outbox.streams()) > 1:
-            self._skipped_until_s[attempt.project] = time.monotonic() + lease_s
-            retry = time.strftime("after %Y-%m-%d %H:%M:%SZ", time.gmtime(time.time() + lease_s))
-        problem, code, advice = f"a command does not get through ({error.problem})", error.code, error.advice
-        if code != "link_too_slow":
-            code, advice = "command_blocked", BLOCKED_ADVICE
-        advice = advice.replace(RETRIES, "If this persists,")
-        advice = f"The device tries again {retry}. {advice} {CANCEL_ADVICE}"
-        self._failures.report(attempt, code, problem, advice)
+        else:
+            try:
+                call.is_working_locally = True
+                self._handle_leases(leases, leases)
+            except BaseException:
+                self._conclude(leases)  # A signal may have come outside the loop of `_handle_leases`.
+                self._settlements.save()
+                raise
+            call.is_working_locally = False
+        if not call.has_threads:
+            self._settle({*projects})
 
     def _secure_leases(self, claim: Claim) -> list[Lease]:
         """Return the claim's leases, renewed if the download or a suspension has used them up.
@@ -693,101 +457,46 @@ class Receiver:
         """Whether the call was stopped, and must give back its commands instead of starting them."""
         return self._claims.stop.is_set() and not self._call.finishes_claim
 
-    def _handle_claim(self, claim: Claim) -> None:
-        self._clear_failure(claim)
-        leases, report, has_started = self._secure_leases(claim), self._call.report, False
-        report.projects.update(delivery.project for delivery in claim.items)
-        self._check_streams(leases)
-        by_id = {lease.delivery.delivery: lease for lease in leases}
-        self._call.unstarted.update(by_id)
-        self._call.undecided.update(by_id)
-        self._claims.unstarted = None  # From here on, each lease gets its own verdict.
-
-        def handle_all(leases: list[Lease]) -> None:
-            nonlocal has_started
-            settlements: list[Settlement] = []
-            for index, lease in enumerate(leases):
-                try:
-                    must_release = self._must_release()
-                    self._call.omitted.discard(lease.delivery.project)  # A block that ends may set `stop` from here on.
-                    verdict = "release" if must_release else self._dispatcher.dispatch(self._call, lease)
-                    settlements += self._decide([lease], verdict)
-                except BaseException as error:  # Commands that have not started must keep their attempts.
-                    # Unreachable includes HandlerNotStarted, and means that the current handler has not run either.
-                    self._decide(leases[index:] if isinstance(error, Unreachable) else leases[index + 1 :], "release")
-                    raise
-            released = sum(settlement["verdict"] == "release" for _, settlement in settlements)
-            report.deferred += released
-            started = len(leases) - released
-            has_started |= started > 0
-            is_excused = has_started or self._must_release()
-            report.released += released * is_excused
-            failed = ("retry", "untrusted") if is_excused else ("retry", "untrusted", "release")
-            for _, each in settlements:
-                if each["verdict"] in failed or each["attempt"] != 1:  # A connected call can last for days.
-                    report.has_failed[each["project"], each["sequence"]] = each["verdict"] in failed
-            self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
-            prune_received(self._store)
-
-        if self._call.has_threads or self.on_slow:
-            try:
-                for project in dict.fromkeys(delivery.project for delivery in claim.items):
-                    own = [lease for lease in leases if lease.delivery.project == project]
-                    self._start_thread(project, partial(handle_all, own))
-                    leases = [lease for lease in leases if lease.delivery.project != project]
-                    if not self._call.has_threads:
-                        self._wait_for_thread(project)
-            except DeviceError:  # No thread can start.
-                self._decide(leases, "release")
-                raise
-        else:
-            try:
-                self._call.is_working_locally = True
-                handle_all(leases)
-            except BaseException as error:
-                self._save_verdicts(error)
-                raise
-            self._call.is_working_locally = False
-        if not self._call.has_threads:
-            self._settle({delivery.project for delivery in claim.items})
-
-    def _decide(self, leases: list[Lease], verdict: str) -> list[Settlement]:
-        """Record the verdict for these leases now, so that an exit during a later handler can save it."""
-        self._settlements.add(settlements := [lease.make_settlement(verdict) for lease in leases])
+    def _handle_leases(self, leases: list[Lease], claimed: list[Lease]) -> None:
+        """Give each lease a verdict, and adapt the claim size. `claimed` has all leases of the same claim."""
+        call, report = self._call, self._call.report
         for lease in leases:
-            self._call.take(lease)
-            self._call.undecided.pop(lease.delivery.delivery, None)
-            self._call.verdicts.pop(lease.delivery.delivery, None)
-        return settlements
+            try:
+                must_release = self._must_release()
+                call.omitted.discard(lease.delivery.project)  # A block that ends may set `stop` from here on.
+                lease.verdict = "release" if must_release else self._dispatcher.dispatch(call, lease)
+                self._decide(lease)
+            except BaseException as error:
+                if isinstance(error, Unreachable):  # It includes HandlerNotStarted. The handler has not run.
+                    lease.verdict = lease.verdict or "release"
+                elif not is_interruption(error):  # The command may be the cause, so it must use up its attempts.
+                    lease.take()
+                self._conclude(leases)
+                raise
+        released = sum(lease.verdict == "release" for lease in leases)
+        is_excused = any(lease.verdict not in ("", "release") for lease in claimed) or self._must_release()
+        report.deferred += released
+        report.released += released * is_excused
+        failed = ("retry", "untrusted") if is_excused else ("retry", "untrusted", "release")
+        for lease in leases:
+            if lease.verdict in failed or lease.delivery.attempt != 1:  # A connected call can last for days.
+                report.has_failed[lease.delivery.project, lease.delivery.sequence] = lease.verdict in failed
+        self._claims.size = max(1, len(leases) - released) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
+        prune_received(self._store)
 
-    def _save_verdicts(self, error: BaseException) -> None:
-        """Leave the verdicts to the next call or process, after `error` has ended a call without threads."""
-        for lease, verdict in self._list_finished():
-            self._decide([lease], verdict)
-            self._dispatcher.clean_up(lease.delivery, verdict)
-        if is_interruption(error):  # Any other error may be due to the command, and must use up its attempts.
-            self._decide([*self._call.unstarted.values()], "release")
-        self._settlements.save()
+    def _decide(self, lease: Lease) -> None:
+        """Pass the verdict to `Settlements` now, so that an exit during a later handler can save it."""
+        self._settlements.add([lease.make_settlement()])
+        self._call.leases.discard(lease)
 
-    def _list_finished(self) -> list[tuple[Lease, str]]:
-        """Return the leases whose verdict is known, but has not reached `_decide`."""
-        verdicts, undecided = self._call.verdicts.copy(), self._call.undecided.copy()
-        return [(lease, verdicts[delivery]) for delivery, lease in undecided.items() if delivery in verdicts]
+    def _conclude(self, leases: list[Lease]) -> None:
+        """After an error, keep the verdicts so far. The commands that have not started keep their attempts."""
+        for lease in leases:
+            if lease in self._call.leases and lease.conclude():
+                self._decide(lease)
+                self._dispatcher.clean_up(lease)
 
-    def _wait_for_thread(self, project: str) -> None:
-        """Wait for the only thread. Once the handlers have been slow, switch to threads for the rest of the call."""
-        call, started_s = self._call, time.monotonic()
-        try:
-            call.ended.get(timeout=max(0, SLOW_HANDLER_S - call.waited_s))
-        except Empty:
-            # The handler may hang forever. Projects that were waiting for the end of this call must continue now.
-            call.has_threads, call.postponed, call.errors, self._claims.stop = True, set(), {}, threading.Event()
-            if self.on_slow:
-                self.on_slow()
-        else:
-            del call.threads[project]
-            call.waited_s += time.monotonic() - started_s
-            call.errors.pop(project, None)  # An earlier failure must not hold back the new settlements.
+    # The projects' threads
 
     def _start_thread(self, project: str, work: Callable[[], Claim | None]) -> threading.Thread | None:
         """Run `work` and then settle, unless the project has a thread. `_follow_threads` takes the download."""
@@ -813,7 +522,7 @@ class Receiver:
             finally:
                 try:
                     if self._call.has_threads and project in self._settlements.unconfirmed:
-                        with suppress(IdentityChanged), self._watch_settling(project):
+                        with suppress(IdentityChanged):
                             self._settlements.send_on_own_connection(project, is_retry=is_retry)
                 except DeviceError as error:
                     pause(error)
@@ -831,6 +540,50 @@ class Receiver:
             self._call.threads[project] = uptime_s()
             return thread
 
+    def _follow_threads(self) -> None:
+        """Claim until all threads have ended. No error may release the lock while a handler runs."""
+        busy, pause_s, backoff, failure = self._call.threads, BUSY_POLL_S, Backoff(), None
+        while busy:
+            downloaded, least_s = None, DOWNLOAD_POLL_S if self._downloads.connections else 0
+            with suppress(Empty):
+                project, downloaded = self._call.ended.get(timeout=max(pause_s, least_s))
+                del busy[project]
+                if not downloaded:
+                    self._call.omitted.discard(project)
+            if not downloaded and not (busy and self._call.ended.empty()):
+                continue  # One claim serves all projects that have finished. On a slow link, each claim takes long.
+            try:
+                if downloaded or self._list_idle_projects():  # `watch` must not clear without a request.
+                    with self._conditions.watch("receiving", self._claims.stop):
+                        if downloaded:
+                            self._handle_claim(downloaded)
+                        if self._list_idle_projects():
+                            self._claim_and_handle(0)
+                    pause_s, backoff, failure = BUSY_POLL_S, Backoff(), None
+            except Exception as error:  # noqa: BLE001 - it is reported as a condition
+                pause_s, failure = BUSY_POLL_S + backoff.pause_after(error), error
+        if self.on_slow and isinstance(failure, Unreachable):
+            failure = None  # The outage may have ended. The caller claims again, because a command has run.
+        if failure := self._call.thread_error or failure:  # The caller would otherwise clear the condition.
+            raise failure
+
+    def _wait_for_thread(self, project: str) -> None:
+        """Wait for the only thread. Once the handlers have been slow, switch to threads for the rest of the call."""
+        call, started_s = self._call, time.monotonic()
+        try:
+            call.ended.get(timeout=max(0, SLOW_HANDLER_S - call.waited_s))
+        except Empty:
+            # The handler may hang forever. Projects that were waiting for the end of this call must continue now.
+            call.has_threads, call.postponed, call.errors, self._claims.stop = True, set(), {}, threading.Event()
+            if self.on_slow:
+                self.on_slow()
+        else:
+            del call.threads[project]
+            call.waited_s += time.monotonic() - started_s
+            call.errors.pop(project, None)  # An earlier failure must not hold back the new settlements.
+
+    # Settling
+
     def _settle(self, handled: set[str]) -> None:
         """Send the settlements of the `handled` projects, and those of the projects that are not paused."""
         paused, failures = self._find_paused_projects() - handled, 0
@@ -843,42 +596,136 @@ class Receiver:
             self._call.errors.pop(project, None)
             try:
                 if self._has_other_projects():
-                    self._settle_in_thread(project, is_retry=project not in handled)
+                    self._settlements.send_in_thread(project, self._call.errors, is_retry=project not in handled)
                 else:
-                    with self._watch_settling(project):
-                        self._settlements.send(project, self._http)
+                    self._settlements.send(project, self._http)
             except Unreachable as error:
                 self._call.errors[project] = error
-            failures += project in self._call.errors or project in self._settling
+            failures += project in self._call.errors or project in self._settlements.slow
             if failures > 1:  # In an outage, the waits of all projects would add up.
                 return
 
-    def _settle_in_thread(self, project: str, *, is_retry: bool) -> None:
-        """Settle on another connection. If that is slow, return early and leave the thread in `_settling`."""
+    def _has_other_projects(self) -> bool:
+        """Whether commands of other projects may run during a settlement. After a crash, they could lose it."""
+        return self._call.handler is not None and len(self._list_projects()) > 1 and not self._watcher.crashed_projects
 
-        def run() -> None:
-            try:
-                with watch:
-                    self._settlements.send_on_own_connection(project, is_retry=is_retry)
-            except Exception as error:  # noqa: BLE001 - the call raises it at its end
-                errors[project] = error
+    def _follow_settlements(self) -> None:
+        """Serve the other projects until the slow settlements have ended. A later call takes over any that remain."""
+        call, stop, uploaded = self._call, self._claims.stop, 0
+        max_claimed = call.report.claimed + MAX_CLAIMS
+        while self._settlements.slow and not (call.has_threads or stop.is_set()) and call.report.claimed < max_claimed:
+            if call.upload and call.report.claimed > uploaded:
+                uploaded = call.report.claimed
+                call.upload()
+            self._settlements.wait_for(next(iter(self._settlements.slow.values())), BUSY_POLL_S)
+            self._claim_and_handle(0)
+        if call.finishes_claim and not call.has_threads:  # The program may exit after this call.
+            for thread in self._settlements.slow.values():
+                thread.join()
 
-        errors, watch = self._call.errors, self._watch_settling(project)  # The thread may outlast this call.
-        thread = self._settling[project] = start_timer(0, run)
-        self._wait_for_settlement(thread, SLOW_SETTLEMENT_S)
-        if not thread.is_alive():
-            del self._settling[project]
-
-    def _wait_for_settlement(self, thread: threading.Thread, wait_s: float) -> None:
-        """Wait briefly, and then for as long as a gateway keeps refusing. Claims would use up its rate limit."""
-        latency_s = 2 * self._http.latency_s
-        thread.join(wait_s + latency_s)
-        while thread.is_alive():
-            if (left_s := self._settlements.spare.failed_s + SLOW_SETTLEMENT_S + latency_s - time.monotonic()) <= 0:
+    def _settle_at_next_address(self) -> None:
+        """Repeat failed settlements before the call ends. The next process would start at the same address again."""
+        errors, connection, abandoned = self._call.errors, self._http.connection, 0
+        for _ in range(2 * MAX_ADDRESSES if connection.has_other_address else 0):  # See rule 2 of `failover`.
+            failed = {project: errors[project] for project in errors.keys() & self._settlements.unconfirmed.keys()}
+            http = self._settlements.spare if self._has_other_projects() else self._http
+            abandoned += not http.failover.has_stayed
+            if not failed or abandoned >= min(len(connection.addresses), MAX_ADDRESSES) or self._claims.stop.is_set():
                 return
-            thread.join(left_s)
+            if http.connection.address != connection.address:  # Working claims would draw the settlements back.
+                self._http.leave_address(RequestLost("a settlement has failed"))
+            for project in failed:
+                del errors[project]
+            try:
+                self._claim_and_handle(0)
+                self._follow_settlements()
+            except Unreachable as error:  # The caller must still upload the results, and report the first fault.
+                errors |= {name: failed[name] if name in self._settlements.unconfirmed else error for name in failed}
+                return
 
-    def _watch_settling(self, project: str) -> AbstractContextManager[None]:
-        """Report a failure with its highest attempt, which determines when the service repeats the commands."""
-        attempt = max(cast("int", item["attempt"]) for _, item in self._settlements.unconfirmed[project])
-        return self._conditions.watch(f"settling in {project}", self._claims.stop, attempt=attempt)
+    # Stopping. Other threads and signal handlers call these methods while a call runs.
+
+    @property
+    def is_handling(self) -> bool:
+        """Whether a handler is running."""
+        return bool(self._watcher.running)
+
+    @property
+    def is_awaiting_response(self) -> bool:
+        """Whether a call is running, and waits neither for a handler nor for a new command."""
+        return self._call.thread_id is not None and not self.is_handling and uptime_s() >= self._claims.poll_ends_s
+
+    def is_serving_other(self, stop: threading.Event) -> bool:
+        """Whether a call is running that `stop` does not end, such as the call of another `connected()` block."""
+        return self._call.thread_id is not None and self._claims.stop is not stop
+
+    def find_connection(self) -> HttpClient | None:
+        """Return a connection that one of the projects' threads is using."""
+        return next(iter((self._downloads.connections | self._settlements.connections).values()), None)
+
+    def finish_downloads(self) -> bool:
+        """Make no new claim in this call. Return whether commands that a claim has omitted are still to start."""
+        self._call.may_claim = False
+        return bool(self._call.omitted)
+
+    def abort_downloads(self) -> None:
+        """End the downloads in the projects' threads if their call was stopped. Another block's call goes on."""
+        if self._claims.stop.is_set():
+            for http in self._downloads.connections.copy().values():
+                http.close()
+
+    def report_interruption(self, cause: str) -> None:
+        """Report an abandoned call. A short run may end before any request times out, and would leave no condition."""
+        self._has_received = False
+        if is_waiting_for_keyring(self._call.thread_id):
+            text = f"receiving: {cause} while it waited for the system's keyring"
+            self._conditions.report("claiming", "interrupted", text, KEYRING_ADVICE)
+        elif "receiving" not in self._conditions.logged:
+            text = f"receiving: {cause} while it waited for the service"
+            self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
+
+    def report_abandoned_requests(self) -> None:
+        """Report the requests that a stop is about to abort. Otherwise short runs would leave no condition."""
+        if not self._claims.stop.is_set():
+            return
+        if 0 < self._claims.poll_ends_s <= uptime_s():  # A claim is in flight, and it does not wait for a command.
+            self.report_interruption(BLOCK_ENDED)
+        for project in self._settlements.connections.copy():
+            if (subject := f"settling in {project}") not in self._conditions.logged:
+                text = f"{subject}: {BLOCK_ENDED} while it waited for the service"
+                self._conditions.report(subject, "interrupted", text, INTERRUPTED_ADVICE)
+
+    def prepare_exit(self) -> None:
+        """Wait for the results that other threads are recording, and let no further command start."""
+        self._store.is_stopping = True  # A result that cannot enter the outbox soon goes into the reserved file.
+        self._call.lock.acquire(timeout=RECORD_WAIT_S)  # The lock is never released.
+
+    def release_unstarted(self) -> None:
+        """Before an immediate exit, save the verdicts so far, and a release for each command that waits."""
+        call = self._call
+        further = [lease.make_settlement() for lease in call.leases.copy() if lease.conclude()]
+        is_blocked_by_settlement = self._settlements.may_hang and not (further or call.threads or self.is_handling)
+        if call.thread_id is not None and not is_blocked_by_settlement:
+            self._settlements.save(*further)
+
+    def release_missing(self, *, is_call_abandoned: bool) -> None:
+        """After a stop, try to release the commands that were claimed but have not arrived.
+
+        An abandoned call still holds the lock, and the process may exit before that call releases them.
+        """
+        if is_call_abandoned:
+            self._claims.release_missing(self._find_unsettled())
+        elif (self._claims.lost or self._claims.downloads) and not self._call.has_tried_release:
+            with suppress(DeviceError), self._home.lock("receiving", timeout_s=0):
+                self._claims.release_missing(self._find_unsettled())
+
+    def _find_unsettled(self) -> set[tuple[str, str]]:
+        """Return the project and token of each command that has arrived, until the service confirms its verdict."""
+        # Another thread may be moving a lease from the first collection to the second, so read them in that order.
+        undecided = {(lease.delivery.project, lease.delivery.token) for lease in self._call.leases.copy()}
+        unconfirmed = self._settlements.unconfirmed.copy().items()
+        return undecided | {(project, str(item["token"])) for project, own in unconfirmed for _, item in own}
+
+    def close(self) -> None:
+        """Close the connections for settlements."""
+        self._settlements.close()

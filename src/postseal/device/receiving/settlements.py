@@ -11,9 +11,10 @@ import hashlib
 import math
 import os
 import threading
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -22,13 +23,14 @@ from postseal.device.network.http import HttpClient
 from postseal.device.network.responses import Response, advise_on_request
 from postseal.device.receiving.claims import Claims
 from postseal.device.storage.home import Home
-from postseal.device.system import uptime_s
+from postseal.device.system import start_timer, uptime_s
 from postseal.errors import RETRIES, DeviceError, RequestLost, Unreachable
 from postseal.private_files import open_private
 
 SETTLE_PATH: Final = "/v1/deliveries/settle"
 MAX_SETTLEMENTS: Final = 100
 CLAIM_DELAY_S: Final = 15.0  # A claim that a gateway throttles may reach the service this late.
+SLOW_SETTLEMENT_S: Final = 3.0  # Other projects wait for a settlement this long, plus twice the latency.
 HANGING_S: Final = 2.0  # After this long, a request may be what has used up the time limit of a run.
 GIVEN_UP_ADVICE: Final = (
     "The service repeats or settles the command after its lease, up to an hour later."
@@ -63,6 +65,7 @@ class Settlements:
         self._owner = b""  # Identifies the device that owns the settlements. It outlasts a new credential or key.
         self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The project that failed last comes last.
         self.connections: dict[str, HttpClient] = {}  # The requests of `send_on_own_connection`, by project.
+        self.slow: dict[str, threading.Thread] = {}  # The threads that `send_in_thread` has left running, by project.
         self.spare, self._spare_lock = HttpClient(http.session), threading.Lock()  # Saves a handshake per command.
         self._hanging_from_s = math.inf
 
@@ -119,7 +122,14 @@ class Settlements:
         return {project for project, own in self.unconfirmed.copy().items() if any(each[0] < limit_s for each in own)}
 
     def send(self, project: str, http: HttpClient) -> None:
-        """Send the project's settlements. A lost request is repeated in smaller parts. Raises Unreachable."""
+        """Send the project's settlements, and report or clear their condition. Raises Unreachable."""
+        # The highest attempt determines when the service repeats the commands.
+        attempt = max(cast("int", item["attempt"]) for _, item in self.unconfirmed[project])
+        with self._home.conditions.watch(f"settling in {project}", self._claims.stop, attempt=attempt):
+            self._send_in_parts(project, http)
+
+    def _send_in_parts(self, project: str, http: HttpClient) -> None:
+        """Repeat a lost request in smaller parts."""
         left = self.unconfirmed[project]
         count, self._hanging_from_s = len(left), min(self._hanging_from_s, uptime_s() + HANGING_S)
         try:
@@ -166,6 +176,34 @@ class Settlements:
                 self._spare_lock.release()
             else:
                 http.close()
+
+    def send_in_thread(self, project: str, errors: dict[str, Exception], *, is_retry: bool) -> None:
+        """Send on another connection, and add a failure to `errors`. If that is slow, leave the thread in `slow`."""
+
+        def run() -> None:
+            try:
+                self.send_on_own_connection(project, is_retry=is_retry)
+            except Exception as error:  # noqa: BLE001 - the call raises it at its end
+                errors[project] = error
+
+        thread = self.slow[project] = start_timer(0, run)
+        self.wait_for(thread, SLOW_SETTLEMENT_S)
+        if not thread.is_alive():
+            del self.slow[project]
+
+    def wait_for(self, thread: threading.Thread, wait_s: float) -> None:
+        """Wait briefly, and then for as long as a gateway keeps refusing. Claims would use up its rate limit."""
+        latency_s = 2 * self._http.latency_s
+        thread.join(wait_s + latency_s)
+        while thread.is_alive():
+            if (left_s := self.spare.failed_s + SLOW_SETTLEMENT_S + latency_s - time.monotonic()) <= 0:
+                return
+            thread.join(left_s)
+
+    def close(self) -> None:
+        """Close the connections."""
+        for http in (self.spare, *self.connections.copy().values()):
+            http.close()
 
     def repeat_without_lock(self) -> None:
         """Send the settlements of running leases, and keep them. Only the `receiving` lock's holder may change them."""

@@ -1,0 +1,87 @@
+"""Downloads of the commands that a claim has lost or omitted, and the conditions of those that do not get through."""
+
+import time
+from functools import partial
+from typing import Final
+
+from postseal.device.network.http import HttpClient
+from postseal.device.receiving.claims import Claim, Claims, Download, is_blocked
+from postseal.device.receiving.dispatch import Failures
+from postseal.device.receiving.watcher import CANCEL_ADVICE, Attempt
+from postseal.device.sending.outbox import Outbox
+from postseal.device.storage.home import Home
+from postseal.errors import RETRIES, Unreachable
+
+BLOCKED_ADVICE: Final = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
+LOST_ADVICE: Final = (
+    "Unless this process still downloads the command, the service repeats it after its lease."
+    " If this persists, check the link's speed, and look for a firewall or proxy."
+)
+
+
+class Downloads:
+    """Runs the downloads of one receiver. `Claims` decides which are due, and when to give one up."""
+
+    def __init__(self, claims: Claims, http: HttpClient, home: Home, outbox: Outbox) -> None:
+        self._claims, self._http, self._home, self._outbox = claims, http, home, outbox
+        self._conditions, self._failures = home.conditions, Failures(home.conditions)
+        self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
+        self.connections: dict[str, HttpClient] = {}  # The requests of `fetch_on_own_connection`, by project.
+
+    def find_skipped_projects(self) -> set[str]:
+        """Return the projects that claims must leave out, because their download is unfinished or has failed."""
+        failed = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
+        return failed | {*self._claims.downloads.copy()}
+
+    def fetch(self, download: Download, http: HttpClient) -> Claim | None:
+        """Return the commands, or None if there are none now. Raises Unreachable if the download must be repeated."""
+        first = download.first
+        project, subject = first.project, f"commands of {first.project}"
+        earlier = self._conditions.get(subject)
+        if not (earlier or download.claim.is_harmless):  # The process may end during the download.
+            text = f"a command was lost in transit: {first}"
+            self._conditions.report(subject, Unreachable.code, text, LOST_ADVICE, delivery=str(first.delivery))
+        try:
+            claim = self._claims.download(download, http)
+        except Unreachable as error:
+            if project in self._claims.downloads:
+                raise
+            self._give_up(first, error, pauses=http is self._http or len(self._outbox.streams()) > 1)
+            return None
+        if not (earlier or claim) and (latest := self._conditions.get(subject)) and latest.code == "command_blocked":
+            return None  # The lease has ended during the repeats, so the next attempt may be blocked too.
+        if (not earlier or (claim and earlier.code == Unreachable.code)) and project not in self._claims.downloads:
+            self._conditions.clear(subject)
+        return claim
+
+    def fetch_on_own_connection(self, download: Download) -> Claim | None:
+        """Like `fetch`, on a connection that no other request waits for."""
+        http = self.connections[download.first.project] = HttpClient(self._http.session)
+        http.on_activity, http.on_delay = self._home.show_receiving, self._http.on_delay
+        http.on_refusal = partial(self._report_refusal, download.first)
+        try:
+            return self.fetch(download, http)
+        finally:
+            self.connections.pop(download.first.project, None)
+            http.close()
+
+    def _report_refusal(self, attempt: Attempt, error: Unreachable) -> None:
+        """Report a download while it is repeated, because the repeats can outlast the lease or the process."""
+        if is_blocked(error):
+            problem = f"a command does not get through ({error.problem})"
+            self._failures.report(attempt, "command_blocked", problem, f"{BLOCKED_ADVICE} {CANCEL_ADVICE}")
+
+    def _give_up(self, attempt: Attempt, error: Unreachable, *, pauses: bool) -> None:
+        """Report a command that does not get through. With `pauses`, claims leave out its project for one lease.
+
+        The pause gives the other projects a turn, and lets a single `receive` return.
+        """
+        retry, lease_s = "when the service repeats the command", self._claims.lease_s
+        if pauses:
+            self._skipped_until_s[attempt.project] = time.monotonic() + lease_s
+            retry = time.strftime("after %Y-%m-%d %H:%M:%SZ", time.gmtime(time.time() + lease_s))
+        problem, code, advice = f"a command does not get through ({error.problem})", error.code, error.advice
+        if code != "link_too_slow":
+            code, advice = "command_blocked", BLOCKED_ADVICE
+        advice = advice.replace(RETRIES, "If this persists,")
+        self._failures.report(attempt, code, problem, f"The device tries again {retry}. {advice} {CANCEL_ADVICE}")
