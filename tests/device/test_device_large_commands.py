@@ -428,3 +428,30 @@ def test_a_stop_releases_a_download_despite_the_settlement_of_an_earlier_claim(
             plane.make_due()
             next_run.receive(print)
     assert plane.states("sensor") == ["delivered", "delivered"]
+
+
+@pytest.mark.usefixtures("small_claims")
+def test_a_block_that_only_waits_for_its_download_keeps_an_outage_in_the_status(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a round without a claim counted as a success."""
+    is_downloading, may_end, receiver = threading.Event(), threading.Event(), device._workers.receiver
+
+    def stall(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' in response:
+            is_downloading.set()
+            may_end.wait(WAIT_LIMIT_S)
+        return response
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(stall), device.connected(print):
+        try:
+            until(is_downloading.is_set)
+            monkeypatch.setattr(receiver._claims, "claim", Mock(side_effect=Unreachable("an outage")))
+            until(lambda: "receiving" in device._home.conditions.logged)
+            assert receiver.finish_downloads()
+            monkeypatch.setattr(receiver._call, "ended", ended := Mock(wraps=receiver._call.ended))
+            until(lambda: ended.get.call_count > 2)
+            assert "receiving" in [each.subject for each in device.status().conditions]
+        finally:
+            may_end.set()

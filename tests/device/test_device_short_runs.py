@@ -421,3 +421,16 @@ def test_a_run_does_not_wait_again_for_a_stream_check_that_has_stalled(
     device._workers.syncer._senders["apollo"]._stalled_until_s = 0.0
     device.receive(print)
     assert plane.cursor("sensor") == (2, 2)
+
+
+def test_a_block_that_ends_before_its_next_claim_keeps_an_outage_in_the_status(
+    device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the last call made no request, and counted as a success."""
+    receiver = device._workers.receiver
+    set_url(device, "http://127.0.0.1:1")
+    for _ in range(2):
+        with suppress(Unreachable):
+            receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
+        assert codes(device) == ["unreachable"]
+        monkeypatch.setattr(receiver._keys, "refresh", receiver.finish_downloads)

@@ -553,13 +553,16 @@ class Receiver:
             if not downloaded and not (busy and self._call.ended.empty()):
                 continue  # One claim serves all projects that have finished. On a slow link, each claim takes long.
             try:
-                if downloaded or self._list_idle_projects():  # `watch` must not clear without a request.
+                # `watch` must not clear the condition without a request.
+                if downloaded or (self._call.may_claim and self._list_idle_projects()):
                     with self._conditions.watch("receiving", self._claims.stop):
                         if downloaded:
                             self._handle_claim(downloaded)
                         if self._list_idle_projects():
                             self._claim_and_handle(0)
                     pause_s, backoff, failure = BUSY_POLL_S, Backoff(), None
+                elif self._list_idle_projects():
+                    self._claim_and_handle(0)  # This only repeats settlements and downloads.
             except Exception as error:  # noqa: BLE001 - it is reported as a condition
                 pause_s, failure = BUSY_POLL_S + backoff.pause_after(error), error
         if self.on_slow and isinstance(failure, Unreachable):
@@ -664,9 +667,11 @@ class Receiver:
         return next(iter((self._downloads.connections | self._settlements.connections).values()), None)
 
     def finish_downloads(self) -> bool:
-        """Make no new claim in this call. Return whether commands that a claim has omitted are still to start."""
-        self._call.may_claim = False
-        return bool(self._call.omitted)
+        """Return whether commands that a claim has omitted are still to start. If so, the call makes no new claim."""
+        if not (call := self._call).omitted:
+            return False  # A call that has made no request yet would end as a success, and hide an outage.
+        call.may_claim = False
+        return True
 
     def abort_downloads(self) -> None:
         """End the downloads in the projects' threads if their call was stopped. Another block's call goes on."""
