@@ -4,9 +4,11 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 from uuid import uuid4
 
@@ -20,6 +22,7 @@ from postseal.device.receiving import claims
 from postseal.device.receiving.claims import Claim
 from postseal.device.receiving.commands import Handler
 from postseal.device.sending import sender
+from postseal.errors import RequestLost
 from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "zeus")
@@ -434,3 +437,34 @@ def test_a_block_that_ends_before_its_next_claim_keeps_an_outage_in_the_status(
             receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
         assert codes(device) == ["unreachable"]
         monkeypatch.setattr(receiver._keys, "refresh", receiver.finish_downloads)
+
+
+@pytest.mark.parametrize(("attempt", "left"), [(1, []), (10, ["unreachable"])], ids=["prompt retry", "delayed retry"])
+def test_a_lost_command_that_has_ended_leaves_the_status_when_its_retry_is_overdue(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, attempt: int, left: list[str]
+):
+    """Regression: the status showed the command for two hours."""
+    plane.deliver("sensor")
+    plane.query("WITH t AS (SELECT %s AS name) UPDATE queue SET attempt = %s FROM t WHERE tenant = t.name", attempt - 1)
+    plane.query("UPDATE queue SET attempt_limit = 20 WHERE tenant = %s")
+    post = claims.Claims.post
+
+    def lose(*arguments: Any, **options: Any) -> object:
+        if b'"envelope"' in (response := post(*arguments, **options)).body:
+            raise RequestLost("the connection broke")
+        return response
+
+    with monkeypatch.context() as patched, Device(home) as run:
+        patched.setattr(claims.Claims, "post", lose)
+        patched.setattr(claims.Claims, "download", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            run.receive(print)
+    (home / "condition.claiming").unlink()
+    plane.query("UPDATE queue SET expires_at = now() WHERE tenant = %s")
+    plane.make_due()
+    assert (device.receive(print).claimed, codes(device)) == (0, ["unreachable"])
+    os.utime(home / "condition.commands of apollo", (failed_s := time.time() - 120, failed_s))
+    with Device(home) as run:
+        run.receive(print)
+        run.receive(print)
+    assert codes(device) == left

@@ -40,6 +40,8 @@ from postseal.wire.payload import OUTBOX_RETRY
 
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that is not retried within this time has expired or was cancelled.
+# The command has not arrived. It gets no verdict, so the service repeats it as soon as its lease has ended.
+TRANSIT_CODES: Final = (Unreachable.code, "not_the_service", "proxy_failed", "command_blocked", "link_too_slow")
 
 
 @dataclass(slots=True)
@@ -337,7 +339,7 @@ class Failures:
             prefix, _, project = condition.subject.rpartition(" ")
             is_abandoned = prefix == "settling in" and project not in settling
             if (is_abandoned or prefix.startswith(("commands of", "failed command "))) and project not in unchecked:
-                is_prompt = (is_abandoned or condition.code == "command_blocked") and condition.attempt < DELAYED_FROM
+                is_prompt = (is_abandoned or condition.code in TRANSIT_CODES) and condition.attempt < DELAYED_FROM
                 overdue_s = unsettled_s if is_prompt else RETRY_OVERDUE_S
                 if condition.code == "handler_failed" and condition.attempt:
                     overdue_s = min(unsettled_s + 2 * Backoff().delay_s(condition.attempt, 0), RETRY_OVERDUE_S)

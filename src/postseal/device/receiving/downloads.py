@@ -39,8 +39,7 @@ class Downloads:
         project, subject = first.project, f"commands of {first.project}"
         earlier = self._conditions.get(subject)
         if not (earlier or download.claim.is_harmless):  # The process may end during the download.
-            text = f"a command was lost in transit: {first}"
-            self._conditions.report(subject, Unreachable.code, text, LOST_ADVICE, delivery=str(first.delivery))
+            self._report_lost(first)
         try:
             claim = self._claims.download(download, http)
         except Unreachable as error:
@@ -64,6 +63,13 @@ class Downloads:
         finally:
             self.connections.pop(download.first.project, None)
             http.close()
+
+    def _report_lost(self, attempt: Attempt) -> None:
+        subject, text = f"commands of {attempt.project}", f"a command was lost in transit: {attempt}"
+        delivery = str(attempt.delivery)
+        self._conditions.report(
+            subject, Unreachable.code, text, LOST_ADVICE, delivery=delivery, attempt=attempt.attempt
+        )
 
     def _report_refusal(self, attempt: Attempt, error: Unreachable) -> None:
         """Report a download while it is repeated, because the repeats can outlast the lease or the process."""

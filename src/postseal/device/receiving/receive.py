@@ -511,7 +511,9 @@ class Receiver:
                 with suppress(IdentityChanged):
                     downloaded = work()
             except DeviceError as error:  # The service offers the remaining commands again.
-                self._conditions.report_error(f"commands of {project}", error, f"commands of {project} wait")
+                earlier = self._conditions.get(subject := f"commands of {project}")
+                attempt = earlier.attempt if earlier else 0  # It determines when the command is overdue.
+                self._conditions.report_error(subject, error, f"{subject} wait", attempt=attempt)
                 pause(error)
                 if isinstance(error, HandlerNotStarted) and not self._call.has_threads:
                     self._call.postponed.add(project)  # The call goes on with the other projects.
