@@ -468,3 +468,33 @@ def test_a_lost_command_that_has_ended_leaves_the_status_when_its_retry_is_overd
         run.receive(print)
         run.receive(print)
     assert codes(device) == left
+
+
+def test_a_command_that_hangs_in_every_run_goes_last(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each run claimed that command first, and ended before it reached the other projects."""
+    post, handled = claims.Claims.post, list[str]()
+
+    def end_run(*arguments: Any, **options: Any) -> object:
+        response = post(*arguments, **options)
+        if b'"envelope"' in response.body and b"apollo" in response.body:
+            raise KeyboardInterrupt
+        return response
+
+    def run_until_the_time_limit() -> None:
+        with monkeypatch.context() as patched, Device(home) as run:
+            patched.setattr(claims.Claims, "post", end_run)
+            with pytest.raises(KeyboardInterrupt):
+                run.receive(lambda command: handled.append(command.project))
+        plane.make_due()
+
+    monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
+    plane.deliver("sensor", project="apollo")
+    for _ in range(2):  # Only the second run learns whose command hangs.
+        run_until_the_time_limit()
+    for count in (1, 2):
+        plane.deliver("sensor", project="zeus")
+        run_until_the_time_limit()
+        assert handled == ["zeus"] * count
+    with Device(home) as run:
+        assert run.receive(print).handled == 1
+        assert [each.subject for each in run.status().conditions] == ["claiming"]

@@ -6,7 +6,7 @@ from typing import Final
 
 from postseal.device.network.http import HttpClient
 from postseal.device.receiving.claims import Claim, Claims, Download, is_blocked
-from postseal.device.receiving.dispatch import Failures
+from postseal.device.receiving.dispatch import TRANSIT_CODES, Failures
 from postseal.device.receiving.watcher import CANCEL_ADVICE, Attempt
 from postseal.device.sending.outbox import Outbox
 from postseal.device.storage.home import Home
@@ -52,6 +52,17 @@ class Downloads:
         if (not earlier or (claim and earlier.code == Unreachable.code)) and project not in self._claims.downloads:
             self._conditions.clear(subject)
         return claim
+
+    def find_failed_projects(self, projects: set[str]) -> set[str]:
+        """Return the projects whose latest command has not arrived, perhaps in an earlier run."""
+        conditions = {project: self._conditions.get(f"commands of {project}") for project in projects}
+        return {project for project, each in conditions.items() if each and each.code in TRANSIT_CODES}
+
+    def report_abandoned(self) -> None:
+        """Report the unfinished downloads when a run ends, so that the next run can put their projects last."""
+        for project, download in self._claims.downloads.copy().items():
+            if not self._conditions.get(f"commands of {project}"):
+                self._report_lost(download.first)
 
     def fetch_on_own_connection(self, download: Download) -> Claim | None:
         """Like `fetch`, on a connection that no other request waits for."""

@@ -13,6 +13,7 @@ the call switches to threads, and ignores `stop`.
 
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
+A project whose command has not arrived runs last too.
 """
 
 import math
@@ -82,7 +83,7 @@ class _Call(Handling):
     finishes_claim: bool = False  # `stop` ends the waits, but the commands that have arrived are still handled.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
-    postponed: set[str] = field(default_factory=set[str])  # Skipped projects: a handler crashed or cannot start.
+    postponed: set[str] = field(default_factory=set[str])  # Projects that go last, or whose handler cannot start.
     still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
     may_claim: bool = True
     has_tried_release: bool = False  # A second try would only delay the stop.
@@ -183,7 +184,7 @@ class Receiver:
         self._watcher.resume()
         poll_ends_s, is_interrupted = uptime_s() + wait_s, False
         try:
-            call.postponed = set() if in_threads or call.handler is None else self._watcher.crashed_projects
+            call.postponed = set() if in_threads or call.handler is None else self._find_last_projects()
             if call.upload and call.postponed:
                 self._claim_and_handle(0)
                 call.postponed = set()
@@ -300,14 +301,16 @@ class Receiver:
             selection = dict[str, object](only=random.sample(others, min(len(others), MAX_NAMED_PROJECTS)))
         if call.has_threads:
             selection["maxBytes"] = self._claims.max_bytes
+        # A rate limit might admit the claim, but not the download.
+        if len(streams) > 1 and uptime_s() > self._http.session.throttled_s + SHORT_POLLS_S:
+            # An earlier run has abandoned its claim, perhaps because one project's command hangs. So omit them all.
+            if call.handler is not None and not self._has_received and self._conditions.get("claiming"):
+                selection |= {"omitLarge": True, "maxBytes": 1}
+            elif call.has_threads:
+                selection["omitLarge"] = True
         try:
             if call.has_threads and len(streams) > 1:
                 wait_s = min(wait_s, SHARED_WAIT_S)
-                # A rate limit might admit the claim, but not the download.
-                selection["omitLarge"] = uptime_s() > self._http.session.throttled_s + SHORT_POLLS_S
-                # An earlier run has abandoned its claim, perhaps because one project's command hangs. So omit them all.
-                if selection["omitLarge"] and not self._has_received and self._conditions.get("claiming"):
-                    selection["maxBytes"] = 1
                 self._http.max_timeout_s = SHARED_TIMEOUT_S + 2 * self._http.latency_s
             claim = self._claims.claim(selection, wait_s)
         finally:
@@ -339,6 +342,12 @@ class Receiver:
         if self._keys.are_replaced:  # Every command would fail verification and lose an attempt.
             skipped.update(self._list_projects())
         return skipped, wait_s
+
+    def _find_last_projects(self) -> set[str]:
+        """Return the projects that go last in a call without threads, because the process may end in them."""
+        projects = self._list_projects() if self._call.upload else set[str]()  # Other calls have no second round.
+        failed = self._downloads.find_failed_projects(projects)
+        return self._watcher.crashed_projects | (failed if failed < projects else set())
 
     def _find_waiting_projects(self) -> set[str]:
         """Return the crashed projects while a thread runs, because another crash would interrupt that thread's command.
@@ -690,6 +699,8 @@ class Receiver:
         elif "receiving" not in self._conditions.logged:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
+        if not self._call.has_threads:
+            self._downloads.report_abandoned()
 
     def report_abandoned_requests(self) -> None:
         """Report the requests that a stop is about to abort. Otherwise short runs would leave no condition."""
