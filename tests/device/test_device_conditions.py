@@ -141,7 +141,7 @@ def test_a_full_outbox_leaves_the_status_once_the_disk_has_room(
         with pytest.raises(OutboxFull, match="kept for other" if project else "a repair of"):  # noqa: PT012
             for _ in range(100):
                 device.send("acme.log", {"text": "x" * 60_000}, project=project)
-        assert problems(device)["outbox"] == "outbox_full"
+        assert problems(device)["outbox"] == "space_reserved"
     assert problems(device) == {}
 
 

@@ -72,7 +72,7 @@ print(device.status().conditions, len(device.outbox.entries("acknowledged")) > 2
         assert plane.cursor("sensor") == (300, 300)
 
 
-@pytest.mark.parametrize(("count", "error"), [(1, "outbox_full"), (150, "disk_full")])
+@pytest.mark.parametrize(("count", "error"), [(1, "space_reserved"), (150, "disk_full")])
 @pytest.mark.parametrize("limited", ["quota", "file size"], indirect=True)
 def test_a_backlog_that_reaches_a_limit_is_explained_and_uploaded(limited: Run | None, count: int, error: str):
     if limited:

@@ -138,7 +138,7 @@ def test_a_full_outbox_is_repaired_without_help(plane: Plane, small_home: Path |
     enrol(plane, small_home)
     file, count = small_home / "device.db", fill(small_home, [SMALL] * 50)
     [condition] = Device.inspect(small_home).conditions
-    assert (condition.code, "a repair of" in condition.text, count >= 500) == ("outbox_full", True, True)
+    assert (condition.code, "a repair of" in condition.text, count >= 500) == ("space_reserved", True, True)
     content = file.read_bytes()
     page = content.index(b'"sequence":100}') // 4_096 * 4_096  # The page has two events.
     file.write_bytes(content[:page] + bytes(4_096) + content[page + 4_096 :])

@@ -28,10 +28,9 @@ from postseal.device.storage.conditions import (
     Condition,
     Conditions,
     condition_log,
-    is_refusal_for_space,
 )
 from postseal.device.storage.database import disk_full
-from postseal.device.storage.files import INODE_ADVICE, SPACE_ADVICE
+from postseal.device.storage.files import INODE_ADVICE, SPACE_ADVICE, SPACE_RESERVED
 from postseal.device.storage.home import Home
 from postseal.device.storage.locks import FileLock
 from postseal.device.storage.repair import past_repairs
@@ -160,7 +159,7 @@ def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = 
     status = _status(home, identity, streams, None, age_s, has_room=has_room, checks_key=checks_key)
     conditions = [*status.conditions, *_find_backlog(home, status, ages_s)]
     with suppress(DeviceError):
-        refusal = next((each for each in conditions if is_refusal_for_space(each.code, each.text)), None)
+        refusal = next((each for each in conditions if each.code == SPACE_RESERVED), None)
         if refusal and has_room and not refusal.has_size_limit and outbox.has_ample_room():
             conditions.remove(refusal)
     if full:
@@ -187,7 +186,8 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
         return os.path.exists(home.enrolling)  # noqa: PTH110 - an I/O error must not end the status
     if prefix == "program in":
         return FileLock(home.program_lock(project)).is_held()
-    if (condition.subject, condition.code) == ("outbox", "outbox_full"):  # Only the application knows its limit.
+    if condition.subject == "outbox" and condition.code in (OutboxFull.code, SPACE_RESERVED):
+        # Only the application knows its limit.
         return any(stream.pending or stream.rejected for stream in streams)
     if condition.code == "disk_full" and condition.subject != "results":  # Results wait until the next sync.
         return not has_room or condition.has_size_limit  # This process may have no such limit.

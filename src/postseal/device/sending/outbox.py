@@ -21,6 +21,7 @@ from postseal.device.identity import explain_no_identity
 from postseal.device.keys import KeyStore
 from postseal.device.sending.events import IS_FILLER, Event, EventWriter, KeyNeeded, PendingEvent, Sent, read_member
 from postseal.device.storage.database import Damaged
+from postseal.device.storage.files import SPACE_RESERVED
 from postseal.device.storage.repair import PAGE
 from postseal.device.storage.space import COPY_RATIO, RESERVE_BYTES
 from postseal.device.storage.store import Store, retry_repaired
@@ -314,7 +315,7 @@ class Outbox:
             " pending events. The remaining disk space is kept for other projects and for a repair: nothing was stored"
         )
         advice = "Unblock this project as `postseal device status` says" if stream.blocked else "Let the device sync"
-        refusal = OutboxFull(problem, f"{advice}, or free some space." if stream.pending else "")
+        refusal = OutboxFull(problem, f"{advice}, or free some space." if stream.pending else "", code=SPACE_RESERVED)
         return {stream.project: self._name_rejected(refusal)}
 
     def _name_rejected(self, error: OutboxFull) -> OutboxFull:

@@ -16,13 +16,13 @@ import msgspec
 
 from postseal.device import system
 from postseal.device.logs import get_logger
-from postseal.device.storage.files import INODE_ADVICE, OWNER_ADVICE, SPACE_ADVICE
+from postseal.device.storage.files import INODE_ADVICE, OWNER_ADVICE, SPACE_ADVICE, SPACE_RESERVED
 from postseal.device.storage.locks import (
     HomeReplaced,
     IdentityChanged,
 )
 from postseal.device.system import NO_SPACE
-from postseal.errors import Busy, DeviceError, HomeUnusable, OutboxFull
+from postseal.errors import Busy, DeviceError, HomeUnusable
 from postseal.pids import read_pid_namespace
 from postseal.private_files import open_private
 
@@ -72,11 +72,6 @@ def _mark_foreign_pids(condition: Condition) -> Condition:
     return msgspec.structs.replace(condition, pid=0, advice=advice)
 
 
-def is_refusal_for_space(code: str, text: str) -> bool:
-    """Whether the outbox has refused events to keep disk space. Its limit on the number of events has the same code."""
-    return code == OutboxFull.code and "remaining disk space" in text
-
-
 def _may_be_size_limit(folder: Path) -> bool:
     """Whether this process's file size limit, rather than the disk, may have caused a lack of space."""
     with suppress(OSError):
@@ -112,7 +107,7 @@ class Conditions:
         # Closing aborts requests, whose errors are not faults. A crash is stored, because its marker is then removed.
         if self.is_closed and code != "handler_died":
             return
-        lacks_space = code == "disk_full" or is_refusal_for_space(code, text)
+        lacks_space = code in ("disk_full", SPACE_RESERVED)
         has_size_limit = lacks_space and subject != "results" and _may_be_size_limit(self._folder)
         if has_size_limit:
             advice = f"{advice} {HAS_SIZE_LIMIT}"

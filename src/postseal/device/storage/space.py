@@ -13,7 +13,7 @@ from postseal.device import system
 from postseal.device.logs import log
 from postseal.device.storage import repair
 from postseal.device.storage.database import CHECKPOINT_BYTES, disk_full, file_size
-from postseal.device.storage.files import DISK_ADVICE
+from postseal.device.storage.files import DISK_ADVICE, SPACE_RESERVED
 from postseal.errors import HomeUnusable, OutboxFull
 from postseal.private_files import open_private
 
@@ -71,7 +71,7 @@ class DiskSpace:
             raise disk_full(self._file)
         if copy_bytes and lacks(new_bytes + self.measure_copy(copy_bytes)):
             problem = f"the outbox is full, because a repair of {self._file} would need the remaining disk space"
-            raise OutboxFull(problem, f"Let the device sync. {DISK_ADVICE[errno.ENOSPC]}")
+            raise OutboxFull(problem, f"Let the device sync. {DISK_ADVICE[errno.ENOSPC]}", code=SPACE_RESERVED)
 
     def adjust_reserve(self) -> float:
         """Free space on a full disk, or else restore the reserve. Return the spare bytes before that change."""
