@@ -502,9 +502,8 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
 def test_sync_counts_the_events_that_it_resends_after_a_restore(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, report: SyncReport, output: str
 ):
-    status = Status(None, [Mock(pending=report.pending)], 0, [])
-    workers = SimpleNamespace(upkeep=SimpleNamespace(is_running=False))
-    opened = SimpleNamespace(outbox=None, sync=lambda **_: report, status=lambda: status, _workers=workers)
+    status = Status(None, [], 0, [])
+    opened = SimpleNamespace(outbox=None, sync=lambda **_: report, status=lambda: status)
     monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(opened))
     ran = machine("sync")
     assert (ran.out + ran.err).startswith(output)

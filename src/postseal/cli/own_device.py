@@ -428,15 +428,14 @@ def _sync(args: Namespace) -> None:
             advice = error.advice.replace(RETRIES, "Sync again. If this persists,")
             fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
         # Pending events are already signed, so a sync works without the private key.
-        is_upkeep_running = device._workers.upkeep.is_running  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-        status = device.status()
+        conditions = device.status().conditions
         has_waiting_results = Results(home, device.outbox, lambda: None).may_have_waiting()
-    if is_upkeep_running:  # It could queue events until the device was closed, and a job may delete the home next.
-        status = Device.inspect(args.home)
-    report.pending, conditions = sum(stream.pending for stream in status.streams), status.conditions
+    if report.has_running_upkeep:  # A job may delete the home next, so it must learn of all pending events.
+        report.pending = sum(stream.pending for stream in Device.inspect(args.home).streams)
     problems = [each for each in conditions if each.subject == "key" or (each.subject, each.code) == STUCK_SYNC]
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
-    _print_change(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
+    counts = {name: value for name, value in record(report).items() if name != "hasRunningUpkeep"}
+    _print_change(args, counts, f"{requeued}sent {report.acknowledged}; pending {report.pending}")
     known = {(each.subject, each.code): str(each) for each in conditions}  # The status has the most current advice.
     for project, reason in report.blocked.items():
         say(known.get((f"project {project}", reason)) or ". ".join(explain_blocked(project, reason)))

@@ -199,7 +199,7 @@ class Device:
         Repeated timeouts extend that to 4 minutes.
         At its end, the call waits up to 50 s for the upkeep, such as a renewal, a report or a remote retry.
         If the upkeep queues events, the call sends them too, in up to two further rounds.
-        A slower upkeep continues until `close`, and can queue events after the report has counted them.
+        A slower upkeep continues until `close`, and can queue further events. `has_running_upkeep` reports that.
         A large event that timed out gets another attempt of up to 10 minutes.
         If another sync is running, the call succeeds once these events are sent. It raises Busy if the other sync
         sends none of them for `retry_for_s`, or for 30 s if that is longer. It also raises Busy to make way for an
@@ -229,7 +229,8 @@ class Device:
                 break
             result.add(retried := self._sync(retry_for_s, stop, needed, waits=True))
             result.pending, result.blocked = retried.pending, retried.blocked
-        if (upkeep := self._workers.upkeep).is_running or upkeep.has_found_work:  # It may have queued events since.
+        result.has_running_upkeep = self._workers.upkeep.is_running
+        if result.has_running_upkeep or self._workers.upkeep.has_found_work:  # It may have queued events since.
             result.pending = sum(stream.pending for stream in self.outbox.streams(with_retained=True))
         return result
 
