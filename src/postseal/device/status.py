@@ -146,7 +146,10 @@ def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = 
     except NotEnrolled:
         if not os.path.exists(home.attempts):  # noqa: PTH110 - an I/O error must not end the status
             raise
-        advice = "Run `postseal device init` again. Do not copy this home: all copies would share its key."
+        advice = (
+            "Run `postseal device init` again. If it fails, follow its advice."
+            " Do not copy this home: all copies would share its key."
+        )
         raise NotEnrolled("there is no device here yet, because an enrolment did not finish", advice) from None
     try:
         if not is_routine and all(condition.subject != "database" for condition in home.find_stuck()):
