@@ -484,7 +484,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # Throttling does not mark the webhook as failing if the pause ends within ten minutes of the last accepted batch.
 # A database fault marks the webhook as failing only if the previous attempt failed too. A 413 does not count.
-# No delay is set if `send-now` reset `failures` during a retry.
+# If `send-now` has reset `failures` during a retry, only the wait that the receiver requests applies.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = %(code)s, last_status = %(status)s,
@@ -493,7 +493,9 @@ SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = 
                               AND last_success_at BETWEEN now() - make_interval(secs => 600 - %(delay_s)s) AND now()
                               OR NOT %(is_counted)s AND (last_code IS NULL OR last_status = 413)
                          THEN failing_since ELSE least(failing_since, now()) END,
-    retry_at = CASE WHEN failures = %(failures)s THEN now() + make_interval(secs => %(delay_s)s) END
+    retry_at = now() + make_interval(
+        secs => CASE WHEN failures = %(failures)s THEN %(delay_s)s ELSE nullif(%(requested_s)s, 0) END
+    )
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s AND leased_until IS NOT NULL
 RETURNING failing_since IS NOT NULL
 """
@@ -543,7 +545,7 @@ async def settle(
         return False
     if await (await connection.execute(RELEASE_IF_MOVED, values)).fetchone() == (True,):
         return None
-    values["delay_s"] = requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
+    values["delay_s"] = values["requested_s"] = requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
     if result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:
         await connection.execute(SHRINK, values)
         return None
@@ -562,7 +564,7 @@ async def settle(
     is_too_many = result.status in (420, HTTPStatus.TOO_MANY_REQUESTS)  # A slow 420 or 429 is not a timeout.
     is_unavailable = is_too_many or (was_quick and (result.throttled or result.status in OUTAGE_STATUSES))
     halving_failures = OUTAGE_FAILURES if is_unavailable else HALVING_FAILURES
-    if failures >= halving_failures and items > 0 and result.code not in NOT_SENT:
+    if failures >= halving_failures and items > 0 and not (result.ours or result.code in NOT_SENT):
         values |= {"is_unavailable": is_unavailable, "is_first_halving": failures == halving_failures and items > 1}
         await connection.execute(RESIZE, values)
     return row[0]

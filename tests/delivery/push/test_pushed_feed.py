@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 from uuid import uuid4
 
 import pytest
@@ -610,7 +610,10 @@ async def test_the_alert_advises_send_now_except_for_a_rate_limit(project: Proje
     assert detail.endswith(advice)
 
 
-async def test_a_request_in_flight_does_not_undo_send_now(project: Project):
+@pytest.mark.parametrize("retry_after_s", [None, 600])
+async def test_after_send_now_a_request_in_flight_delays_only_by_its_retry_after(
+    project: Project, retry_after_s: int | None
+):
     await project.create(Receiver(url="http://127.0.0.1:1/"))
     with as_owner(project.access) as owner:
         owner.execute("UPDATE webhooks SET failures = 20")
@@ -619,8 +622,9 @@ async def test_a_request_in_flight_does_not_undo_send_now(project: Project):
     lease = await transact(lambda connection: pusher.claim(connection, due, 60, uuid4()))
     assert lease
     await project.run(webhooks.send_webhook_now)
-    await transact(lambda connection: pusher.settle(connection, lease, AttemptResult(Code.SEND_TIMEOUT), 3, 3))
-    assert await project.service.delivery.exchange(pusher.find_due, tenant=None)
+    result = AttemptResult(Code.STATUS_5XX, retry_after_s, status=503)
+    await transact(lambda connection: pusher.settle(connection, lease, result, 3, 3))
+    assert await project.service.delivery.exchange(pusher.find_due, tenant=None) == ([] if retry_after_s else [ANY])
 
 
 @pytest.mark.parametrize("change", [webhooks.send_webhook_now, subscriptions.delete_subscription])

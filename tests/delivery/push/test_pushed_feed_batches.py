@@ -1,11 +1,14 @@
 """A webhook's batch shrinks if its size may be the fault, and grows again."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 from pushing import Project, ids, positions
 from receivers import NO_CONTENT, Receiver, Script, close_after, receiving, response
 
 from fleet import as_owner
 from postseal.feed import pusher, webhooks
+from postseal.rules.delivery import AttemptResult, Code
 
 pytestmark = pytest.mark.anyio
 
@@ -48,6 +51,15 @@ async def test_the_batch_grows_at_once_after_one_large_event(project: Project):
     async with receiving(*[response(413)] * 3, NO_CONTENT) as receiver:
         await project.create(receiver, max_items=8)
         assert await push_sizes(project, receiver, 7) == [8, 4, 2, 1, 2, 3, 4]
+
+
+async def test_a_fault_on_our_side_keeps_the_batch_size(project: Project, monkeypatch: pytest.MonkeyPatch):
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=3)
+        with monkeypatch.context() as patch:
+            patch.setattr(pusher.Pusher, "_send", AsyncMock(return_value=AttemptResult(Code.SENDER_FAILED, ours=True)))
+            await push_sizes(project, receiver, 4)
+        assert await push_sizes(project, receiver, 1) == [3]
 
 
 @pytest.mark.parametrize("refusal", [*map(response, (400, 403, 422, 500, 504)), close_after()])
