@@ -81,6 +81,16 @@ def test_a_restore_allows_only_logins_that_had_a_role_and_have_one(
         require_denied(create_namesake(late, target))
 
 
+def test_a_restore_does_not_ask_for_the_login_of_a_tenant_that_has_moved(
+    access: Access, application: Application, elsewhere: Access, archive: Path
+):
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 1)")
+    back_up(access, archive)
+    with empty_database(elsewhere) as target:
+        assert restore(target, archive, "os:ada").missing_logins == []
+
+
 def test_pg_dump_carries_a_login_to_another_cluster(access: Access, application: Application, elsewhere: Access):
     with new_application(access) as dropped:
         dropped.allow()

@@ -416,7 +416,10 @@ BIND_LOGINS: LiteralString = """
 ALTER TABLE enqueue_logins ALTER role TYPE regrole
 USING CASE WHEN role !~ '^[0-9]' AND login = pg_get_userbyid(to_regrole(role)) THEN to_regrole(role) END
 """
-MISSING_LOGINS: LiteralString = "SELECT DISTINCT login FROM enqueue_logins WHERE role IS NULL ORDER BY login"
+MISSING_LOGINS: LiteralString = """
+SELECT DISTINCT login FROM enqueue_logins
+WHERE role IS NULL AND tenant NOT IN (SELECT tenant FROM fences WHERE state = 'moved') ORDER BY login
+"""
 
 # The delivery role chooses a timeline's number. If this server's clock is earlier, the schema may refuse the next one.
 DROP_FORGED_TIMELINES: LiteralString = "DELETE FROM timelines WHERE timeline >= extract(epoch FROM now()) * 1000000"
