@@ -343,6 +343,7 @@ def migrate(
     `serve`, `worker`, `sweep` and `tenant create` also migrate an embedded database.
     """
     from postseal.delivery.destination_secrets import deployment_key_file
+    from postseal.delivery.push.secrets import REPLACE_SECRETS
     from postseal.recovery.cells import advance_sequences, number_cell
 
     if plan:
@@ -389,9 +390,8 @@ def migrate(
         say(f"warning: no key was generated, because {key_file} exists. If it has leaked, move it away and repeat.")
     if new_deployment_key:
         advice.append(
-            f"The deployment key is now {key_file}. Copy it to the other machines, restart every postseal process, "
-            "then run `postseal destination rotate-secret` for each push destination "
-            "and `postseal webhook rotate-secret` for each webhook. Give the receivers their new secrets."
+            f"The deployment key is now {key_file}. Copy it to the other machines, and restart every postseal process. "
+            f"{REPLACE_SECRETS}"
         )
     with output_errors(" ".join(["The migration succeeded.", *advice])):
         if session.as_json:

@@ -29,11 +29,14 @@ ID, TIMESTAMP, SIGNATURE = "webhook-id", "webhook-timestamp", "webhook-signature
 TOLERANCE_S = 300
 MAX_SIGNATURES = 32
 KEY_BYTES = 32
+REPLACE_SECRETS = (
+    "Then run `postseal destination rotate-secret` for each push destination and `postseal webhook rotate-secret` for "
+    "each webhook, and give the receivers their new secrets. To end the backoffs, run `postseal delivery send-now "
+    "--all --code secret_unusable` and `postseal webhook send-now --all`."
+)
 RESTORE_KEY = (
     "Copy the current key from a machine where postseal works, or from a backup. "
-    "If that key was stolen, or every copy is lost, run `postseal migrate --new-deployment-key`, "
-    "then `postseal destination rotate-secret` for each push destination "
-    "and `postseal webhook rotate-secret` for each webhook. Give the receivers their new secrets."
+    f"If that key was stolen, or every copy is lost, run `postseal migrate --new-deployment-key`. {REPLACE_SECRETS}"
 )
 _FORMAT_VERSION = b"\x01"
 PROBE = b'{"probe":true}'
