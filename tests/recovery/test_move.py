@@ -638,7 +638,7 @@ async def test_a_move_waits_only_for_prepared_transactions_that_may_have_its_row
         " SELECT 'umbra', 'apollo', 'orders', 'key', '{}'"
     )
     with own_server() as server:
-        execute(server.access, "ALTER SYSTEM SET max_prepared_transactions = 5")
+        execute(server.access, "ALTER SYSTEM SET max_prepared_transactions = 6")
         server.stop()
         server.start()
         for tenant in ("acme", "umbra"):
@@ -650,6 +650,9 @@ async def test_a_move_waits_only_for_prepared_transactions_that_may_have_its_row
         prepare("intent", insert)  # The owner needs no permission, so `may_enqueue` does not run.
         assert await find_blocker("acme") is None
         assert "the prepared transaction 'intent' " in str(await find_blocker("umbra"))
+        set_role = f"SET LOCAL ROLE {server.access.prefix}_owner"
+        prepare("owner role", f"{set_role}; {insert.replace('umbra', 'acme')}; RESET ROLE")
+        assert "the prepared transaction 'owner role' " in str(await find_blocker("acme"))
         prepare("other table", "DELETE FROM postseal.holds")
         assert "the prepared transaction 'other table' " in str(await find_blocker("acme"))
 

@@ -200,8 +200,9 @@ WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = cur
 """
 # A transaction with an intent of this tenant holds its `intent_lock`, even if its login was disallowed or dropped.
 #
-# A prepared transaction also counts if it has written to another table of our schema. Its role proves nothing, because
-# PostgreSQL records only the last one.
+# A prepared transaction also counts if it has locked a table of our schema other than `intents`, except to read it.
+# An intent that is inserted after SET ROLE to the owner role takes such a lock instead of the `intent_lock`.
+# The transaction's role proves nothing, because PostgreSQL records only the last one.
 WRITING_TRANSACTIONS: LiteralString = """
 WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted), keys AS (
     SELECT classid::bigint << 32 | objid::bigint FROM locks

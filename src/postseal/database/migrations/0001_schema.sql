@@ -771,6 +771,9 @@ CREATE FUNCTION check_intent() RETURNS trigger
 BEGIN
     -- A restore and a move use SET ROLE. Their login may be dropped while they run.
     IF current_setting('role') = current_user THEN
+        -- An advisory lock for each restored tenant could fill the lock table. With this lock, a prepared transaction
+        -- blocks the move of every tenant instead.
+        LOCK TABLE tenants IN ROW SHARE MODE;
         RETURN NEW;
     END IF;
     IF NOT pg_has_role(session_user, current_user, 'MEMBER')
