@@ -381,6 +381,14 @@ def test_the_refusal_of_a_result_names_the_rule_that_its_value_breaks() -> None:
         validate_event(parse_payload(msgspec.json.encode(sample() | {"data": result})))
 
 
+@pytest.mark.parametrize("kind", ["reading", "acme.reading"])
+def test_a_kind_inside_the_value_of_a_result_does_not_change_its_refusal(kind: str) -> None:
+    value = {"kind": kind, "series": [*range(60), msgspec.Raw("9" * 400 + ".5")]}
+    result = CommandResult(command=uuid4(), status="succeeded", value=value)
+    with pytest.raises(Refused, match="infinity are not JSON numbers"):
+        validate_event(parse_payload(msgspec.json.encode(sample() | {"data": result})))
+
+
 def test_only_the_last_of_repeated_results_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: each repeat was put into canonical form, even before the signature was verified."""
     monkeypatch.setattr("postseal.wire.payload.encode_value", encode_value := Mock())

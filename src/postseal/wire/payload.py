@@ -437,8 +437,10 @@ def _is_canonical(payload: bytes, event: Payload | CustomPayload) -> bool:
 
 
 def _decode(payload: bytes) -> Payload | CustomPayload:
-    # A failed attempt with the built-in kinds costs as much as the decoding itself, so a likely custom kind skips it.
-    if _DOTTED_KIND.search(payload, 0, SMALL_PAYLOAD_BYTES) and (custom := _decode_custom(payload)):
+    # For a simple payload, a failed attempt with the built-in kinds would double the cost. The dotted kind may be
+    # inside a result's value, which must not reach the decoder for series, because that decoder has other errors.
+    is_simple = len(payload) <= SMALL_PAYLOAD_BYTES and not _has_many_values(payload)
+    if is_simple and _DOTTED_KIND.search(payload) and (custom := _decode_custom(payload)):
         return custom
     try:
         event = _PAYLOAD.decode(payload)
