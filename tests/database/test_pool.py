@@ -775,6 +775,6 @@ async def test_a_cancelled_commit_does_not_count_as_rolled_back(access: Access) 
             " FOR EACH ROW EXECUTE FUNCTION fail()"
         )
     async with Database(access.of(Part.ADMIN), prepare=True) as admin:
-        with pytest.raises(Unavailable) as raised:
+        with pytest.raises(Unavailable, match="the commit was cancelled") as raised:
             await admin.transact(lambda each: each.execute("INSERT INTO tenants (tenant) VALUES ('acme')"), tenant=None)
     assert raised.type is Unavailable

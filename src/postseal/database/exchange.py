@@ -19,6 +19,8 @@ from psycopg.pq import ConnStatus, ExecStatus, Format
 from psycopg.pq.abc import PGconn, PGresult
 from psycopg.rows import TupleRow
 
+from postseal.errors import Unavailable
+
 type Connection = psycopg.AsyncConnection[TupleRow]
 
 _prepared: WeakKeyDictionary[Connection, set[bytes]] = WeakKeyDictionary()
@@ -85,7 +87,7 @@ async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result
     """Run `calls` and return their results in order.
 
     Raises the psycopg.Error of the first call that fails; later calls do not run. After a cancellation, or an error
-    without an SQLSTATE, the connection must be closed.
+    without an SQLSTATE, the connection must be closed. Raises Unavailable if the server cancels a final COMMIT.
     """
     pgconn = connection.pgconn
     prepared = None if connection.prepare_threshold is None else _prepared.setdefault(connection, set())
@@ -123,7 +125,7 @@ async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result
             # The server can act on a cancel request just after it has committed.
             is_at_commit = index >= len(preparing) - 1 and calls[-1].statement.sql == b"COMMIT"
             if is_at_commit and isinstance(error, errors.QueryCanceled):
-                raise psycopg.OperationalError("the commit was cancelled")
+                raise Unavailable("the commit was cancelled: see PostgreSQL's log")
             raise error
     return [Result(connection, result) for result, name in zip(results, preparing, strict=True) if name is None]
 
