@@ -40,7 +40,7 @@ from postseal.wire.payload import OUTBOX_RETRY
 
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that is not retried within this time has expired or was cancelled.
-# The command has not arrived. It gets no verdict, so the service repeats it as soon as its lease has ended.
+# With these codes, no handler has failed. The service therefore repeats the command by the end of its lease.
 TRANSIT_CODES: Final = (Unreachable.code, "not_the_service", "proxy_failed", "command_blocked", "link_too_slow")
 
 

@@ -13,7 +13,7 @@ the call switches to threads, and ignores `stop`.
 
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
-A project whose command has not arrived runs last too.
+A project also runs last if the download of its latest command has failed or was abandoned.
 """
 
 import math
@@ -285,7 +285,7 @@ class Receiver:
         return not count and (wait_s != 1 or self._http.session.last_response.address != address)
 
     def _claim(self, wait_s: int) -> Claim | None:
-        """Claim for the projects that can take a command. Return None if the commands must be downloaded."""
+        """Claim for the projects that can take a command. Return None for a repeat or omitted commands."""
         call = self._call
         if call.upload and (
             self._watcher.crashed_projects - call.postponed or self._outbox.projects_full_of_results() - call.still_full
@@ -327,7 +327,7 @@ class Receiver:
         return claim
 
     def _plan_claim(self, wait_s: int) -> tuple[set[str], int]:
-        """Return the projects that the next claim must skip, and how long it may wait before they need a new look."""
+        """Return the projects that the next claim must skip, and a wait that ends before they are due again."""
         call, full = self._call, self._dispatcher.find_full_projects()
         orphaned = self._blockers.find_orphans(self._list_idle_projects(), self.program_timeout_s)
         wait_s = min(wait_s, FULL_WAIT_S) if full else wait_s
@@ -344,7 +344,7 @@ class Receiver:
         return skipped, wait_s
 
     def _find_last_projects(self) -> set[str]:
-        """Return the projects that go last in a call without threads, because the process may end in them."""
+        """Return the projects that go last in a call without threads, because a command may crash or hang."""
         projects = self._list_projects() if self._call.upload else set[str]()  # Other calls have no second round.
         failed = self._downloads.find_failed_projects(projects)
         return self._watcher.crashed_projects | (failed if failed < projects else set())
@@ -394,6 +394,7 @@ class Receiver:
         return {stream.project for stream in self._outbox.streams(with_retained=True)}
 
     def _list_idle_projects(self) -> set[str]:
+        """Return the projects that have no thread."""
         return self._list_projects() - {*self._call.threads}
 
     def _find_paused_projects(self) -> set[str]:
@@ -412,8 +413,9 @@ class Receiver:
             self._conditions.clear("receiving")  # The handlers may take long.
         leases, projects = self._secure_leases(claim), dict.fromkeys(item.project for item in claim.items)
         call.report.projects.update(projects)
+        # A call with threads or without a handler needs no check, because a sync accompanies it.
         if not (call.handler is None or call.has_threads or self._claims.stop.is_set()):
-            self._blockers.check_streams(leases)  # A sync accompanies the other calls.
+            self._blockers.check_streams(leases)
         call.leases.update(leases)
         self._claims.unstarted = None  # From here on, each lease gets its own verdict.
         if call.has_threads or self.on_slow:
