@@ -149,8 +149,9 @@ def test_a_filter_charges_once_for_each_item(project: Project, monkeypatch: pyte
 
 
 @pytest.mark.parametrize(("query", "status"), [("after=2&check=00", 409), ("after=0", 200)], ids=["lost", "trimmed"])
-def test_a_filter_is_charged_even_if_the_read_returns_no_event(
-    project: Project, monkeypatch: pytest.MonkeyPatch, query: str, status: int
+@pytest.mark.parametrize("selection", ["device=b", "limit=100"])
+def test_a_scan_is_charged_even_if_the_read_returns_no_event(
+    project: Project, monkeypatch: pytest.MonkeyPatch, selection: str, query: str, status: int
 ):
     """Regression: a wrong check or a trimmed position made the scan of 5,000 ranges free."""
     project.send(project.a, 1)
@@ -159,7 +160,7 @@ def test_a_filter_is_charged_even_if_the_read_returns_no_event(
     project.sql("DELETE FROM feed_ranges WHERE tenant = %s AND last_position = 1")
     charged: list[int] = []
     monkeypatch.setattr(Authenticator, "charge_caller", lambda _self, _caller, permits: charged.append(permits))
-    assert project.get(f"events?device=b&{query}").status == status
+    assert project.get(f"events?{selection}&{query}").status == status
     assert sum(charged) == 3
 
 

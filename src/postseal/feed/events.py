@@ -220,7 +220,7 @@ class FeedReader:
         self._selection = selection
         self._with_envelopes = with_envelopes
         self.permits = 0.0
-        """The cost of applying the selection, in permits of the rate limit."""
+        """The cost of scanning items that are not returned, in permits of the rate limit."""
         self.traceparents: dict[int, str] = {}
         """By position: the trace context of the commit of each traced event of the latest `read`."""
 
@@ -237,6 +237,8 @@ class FeedReader:
         if not ranges:
             return FeedPage([], after, "", head)
         end = ranges[-1]
+        if selection == EVERYTHING:
+            self.permits = 0.0  # The page returns all that was scanned, and the caller pays for its size.
 
         selected = (
             (each.stream, each.item(position))
@@ -276,7 +278,7 @@ class FeedReader:
         )
         head = rows[0][0] if rows else 0
         ranges = [_Range._make(row[1:]) for row in rows if row[1] is not None]
-        if ranges and self._selection != EVERYTHING:
+        if ranges:
             positions = ranges[-1].last_position - max(after, ranges[0].first_position - 1)
             self.permits += min(limit - 1, positions) / RANGES_PER_PERMIT
         advice = (
