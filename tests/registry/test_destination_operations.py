@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from effects import scalar, trail
 
-from fleet import as_owner, enrol, local_operator
+from fleet import as_owner, enrol, local_operator, locked_stream
 from outgoing import Destination, new_destination
 from postseal.database.access import Access
 from postseal.database.pool import Database
@@ -23,7 +23,9 @@ from postseal.delivery.destinations import (
     SecretRotation,
     Skip,
 )
+from postseal.delivery.retirement import retire_device
 from postseal.errors import AdminError, Reason
+from postseal.registry.devices import DeviceName
 from postseal.settings import Settings
 from postseal.wire.envelope import MAX_INTEGER
 from until import until_async, waits_for_lock
@@ -225,3 +227,16 @@ async def test_changes_affect_one_destination(database: Database, access: Access
     await destinations.change_destination(local_operator(database), DestinationChange(*ORDERS, NEW_URL, 3))
     await destinations.delete_destination(local_operator(database), DestinationName(*ORDERS))
     assert await state() == before
+
+
+async def test_a_repeat_that_is_refused_locks_no_stream(database: Database, access: Access) -> None:
+    """Regression: it kept the stream locked while it waited for a sender's batch, which slowed all tenants' ingest."""
+    device, operator = enrol(access, "d1"), local_operator(database)
+    new_destination(access, "d1", mode="pull")
+    with locked_stream(access, device), pytest.raises(AdminError, match="has a destination 'd1' already"):
+        await destinations.create_destination(operator, NewDestination("apollo", "d1", "pull"))
+    await retire_device(operator, DeviceName("d1"))
+    with locked_stream(access, device), pytest.raises(AdminError, match="is retired already"):
+        await retire_device(operator, DeviceName("d1"))
+    with locked_stream(access, device), pytest.raises(AdminError, match="is retired: enrol a new one"):
+        await destinations.create_destination(operator, NewDestination("apollo", "d1", "pull"))

@@ -95,7 +95,8 @@ async def require_owned(operator: Operator, device: str, *, if_missing: str = ""
 async def lock_with_streams(operator: Operator, device: str) -> StoredDevice:
     """Like `require_owned`, and accept none of the device's envelopes until the transaction ends."""
     found = await require_owned(operator, device)
-    await operator.connection.execute(LOCK_STREAMS, (operator.tenant, device))
+    if not found.retired:  # A retired device's streams accept nothing new, and their locks would only delay ingest.
+        await operator.connection.execute(LOCK_STREAMS, (operator.tenant, device))
     return found
 
 
