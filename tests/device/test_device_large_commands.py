@@ -3,7 +3,7 @@
 import socket
 import threading
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
 from unittest.mock import Mock
@@ -14,7 +14,7 @@ from plane import NewThreads, Plane, set_url
 
 from postseal.device import Command, Device, background
 from postseal.device.network import http
-from postseal.device.receiving import claims, receive
+from postseal.device.receiving import claims, downloads, receive
 from postseal.device.system import uptime_s
 from postseal.errors import Unreachable
 from until import WAIT_LIMIT_S, until
@@ -52,6 +52,7 @@ def test_the_download_of_a_large_command_delays_no_other_project(
     plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):
     """On a slow link, all projects waited for the claim's response."""
+    monkeypatch.setattr(downloads, "SLOW_DOWNLOAD_S", 600)
     monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 600)
     is_downloading, may_end, handled = threading.Event(), threading.Event(), list[str]()
 
@@ -75,16 +76,70 @@ def test_the_download_of_a_large_command_delays_no_other_project(
 
 
 @pytest.mark.usefixtures("small_claims")
+@pytest.mark.parametrize("earlier", [None, "handler_failed", "command_blocked"])
+def test_a_slow_download_is_reported_until_it_ends(
+    plane: Plane, device: Device, proxy: Proxy, caplog: pytest.LogCaptureFixture, earlier: str | None
+):
+    """Regression: the status and the log stayed empty for minutes, and after a stop or a kill."""
+    may_end, at_start = threading.Event(), list[str]()
+
+    def stall(_request: bytes, response: bytes) -> bytes:
+        may_end.wait(2 * WAIT_LIMIT_S * (b'"envelope"' in response))
+        return response
+
+    def list_codes() -> list[str]:
+        return [each.code for each in device.status().conditions if each.subject == "commands of apollo"]
+
+    [slow] = plane.deliver("sensor", project="apollo")
+    if earlier:
+        device._home.conditions.report("commands of apollo", earlier, "an earlier attempt has failed")
+    with pytest.MonkeyPatch.context() as patched, proxy(stall):
+        patched.setattr(downloads, "SLOW_DOWNLOAD_S", 0)
+        with device.connected(lambda _: at_start.extend(list_codes())):
+            try:
+                until(lambda: list_codes() == ["download_slow"] and f"{slow.delivery} in apollo" in caplog.text)
+            finally:
+                may_end.set()
+            until(lambda: plane.states("sensor") == ["delivered"])
+    assert at_start == []
+
+
+@pytest.mark.usefixtures("small_claims")
+def test_a_slow_download_stays_in_the_status_after_a_stop(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, new_threads: NewThreads
+):
+    monkeypatch.setattr(downloads, "SLOW_DOWNLOAD_S", 0)
+    is_downloading, may_end = threading.Event(), threading.Event()
+
+    def stall_apollo(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' in response and b"apollo" in response:
+            is_downloading.set()
+            may_end.wait(2 * WAIT_LIMIT_S)
+        return response
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(stall_apollo):
+        with suppress(SystemExit), device.connected(print):
+            until(is_downloading.is_set)
+            plane.deliver("sensor", project="zeus")
+            until(lambda: "delivered" in plane.states("sensor"))
+            raise SystemExit
+        may_end.set()
+        until(lambda: not new_threads())
+    assert ("commands of apollo", "download_slow") in [(each.subject, each.code) for each in device.status().conditions]
+
+
+@pytest.mark.usefixtures("small_claims")
 @pytest.mark.parametrize("has_handler", [False, True])
 def test_the_end_of_another_block_stops_neither_downloads_nor_claims(
     plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, has_handler: bool
 ):
     monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 600)
-    may_end, downloads, handled = threading.Event(), list[bytes](), list[str]()
+    may_end, stalled, handled = threading.Event(), list[bytes](), list[str]()
 
     def stall_apollo(request: bytes, response: bytes) -> bytes:
         if b'"envelope"' in response and b"apollo" in response:
-            downloads.append(request)
+            stalled.append(request)
             may_end.wait(2 * WAIT_LIMIT_S)
         return response
 
@@ -94,7 +149,7 @@ def test_the_end_of_another_block_stops_neither_downloads_nor_claims(
     plane.deliver("sensor", project="apollo")
     with proxy(stall_apollo), device.connected(handle):
         try:
-            until(lambda: bool(downloads))
+            until(lambda: bool(stalled))
             [download] = device._workers.receiver._downloads.connections.values()
             with device.connected(handle if has_handler else None):
                 pass
@@ -105,7 +160,7 @@ def test_the_end_of_another_block_stops_neither_downloads_nor_claims(
         finally:
             may_end.set()
         until(lambda: handled == ["zeus", "apollo"])
-    assert len(downloads) == 1
+    assert len(stalled) == 1
 
 
 def test_after_an_abandoned_claim_a_hanging_small_command_delays_no_other_project(

@@ -18,7 +18,7 @@ from plane import Opened, Plane, program, send, set_url
 
 from postseal.cli import own_device
 from postseal.device import Command, Device, Unreachable, background, client
-from postseal.device.receiving import claims
+from postseal.device.receiving import claims, downloads
 from postseal.device.receiving.claims import Claim
 from postseal.device.receiving.commands import Handler
 from postseal.device.sending import sender
@@ -477,12 +477,15 @@ def test_a_command_that_hangs_in_every_run_goes_last(plane: Plane, home: Path, m
     def end_run(*arguments: Any, **options: Any) -> object:
         response = post(*arguments, **options)
         if b'"envelope"' in response.body and b"apollo" in response.body:
+            if "only" in arguments[2]:  # The download hangs until it counts as slow.
+                until((home / "condition.commands of apollo").exists)
             raise KeyboardInterrupt
         return response
 
     def run_until_the_time_limit() -> None:
         with monkeypatch.context() as patched, Device(home) as run:
             patched.setattr(claims.Claims, "post", end_run)
+            patched.setattr(downloads, "SLOW_DOWNLOAD_S", 0)
             with pytest.raises(KeyboardInterrupt):
                 run.receive(lambda command: handled.append(command.project))
         plane.make_due()

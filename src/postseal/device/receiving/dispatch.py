@@ -41,7 +41,10 @@ from postseal.wire.payload import OUTBOX_RETRY
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that is not retried within this time has expired or was cancelled.
 # With these codes, no handler has failed. The service therefore repeats the command by the end of its lease.
-TRANSIT_CODES: Final = (Unreachable.code, "not_the_service", "proxy_failed", "command_blocked", "link_too_slow")
+TRANSIT_CODES: Final = (
+    *(Unreachable.code, "not_the_service", "proxy_failed"),
+    *("command_blocked", "link_too_slow", "download_slow"),
+)
 
 
 @dataclass(slots=True)

@@ -1,6 +1,8 @@
 """Downloads of the commands that a claim has lost or omitted, and the conditions of those that do not get through."""
 
 import time
+from collections.abc import Generator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -10,9 +12,15 @@ from postseal.device.receiving.dispatch import TRANSIT_CODES, Failures
 from postseal.device.receiving.watcher import CANCEL_ADVICE, Attempt
 from postseal.device.sending.outbox import Outbox
 from postseal.device.storage.home import Home
+from postseal.device.system import start_timer
 from postseal.errors import RETRIES, Unreachable
 
+SLOW_DOWNLOAD_S: Final = 5.0  # A download that lasts longer is a condition until its commands have arrived.
 BLOCKED_ADVICE: Final = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
+SLOW_ADVICE: Final = (
+    "The project's later commands wait. If this persists, check the link's speed, and look for a firewall or proxy."
+    " Allow a run ten minutes for a large command on a slow link."
+)
 LOST_ADVICE: Final = (
     "Unless this process still downloads the command, the service repeats it after its lease."
     " If this persists, check the link's speed, and look for a firewall or proxy."
@@ -41,15 +49,18 @@ class Downloads:
         if not (earlier or download.claim.is_harmless):  # The process may end during the download.
             self._report_lost(first)
         try:
-            claim = self._claims.download(download, http)
+            with self._reporting_if_slow(first):
+                claim = self._claims.download(download, http)
         except Unreachable as error:
             if project in self._claims.downloads:
                 raise
             self._give_up(first, error, pauses=http is self._http or len(self._outbox.streams()) > 1)
             return None
-        if not (earlier or claim) and (latest := self._conditions.get(subject)) and latest.code == "command_blocked":
-            return None  # The lease has ended during the repeats, so the next attempt may be blocked too.
-        if (not earlier or (claim and earlier.code == Unreachable.code)) and project not in self._claims.downloads:
+        code = latest.code if (latest := self._conditions.get(subject)) else ""
+        if not claim and code in ("command_blocked", "download_slow"):
+            return None  # The lease or the run has ended first, and the next attempt may not get through either.
+        is_over = not earlier or code == "download_slow" or (claim and earlier.code == Unreachable.code)
+        if is_over and project not in self._claims.downloads:
             self._conditions.clear(subject)
         return claim
 
@@ -57,12 +68,6 @@ class Downloads:
         """Return the projects whose latest command has not arrived, perhaps in an earlier run."""
         conditions = {project: self._conditions.get(f"commands of {project}") for project in projects}
         return {project for project, each in conditions.items() if each and each.code in TRANSIT_CODES}
-
-    def report_abandoned(self) -> None:
-        """Report the unfinished downloads when a run ends, so that the next run can put their projects last."""
-        for project, download in self._claims.downloads.copy().items():
-            if not self._conditions.get(f"commands of {project}"):
-                self._report_lost(download.first)
 
     def fetch_on_own_connection(self, download: Download) -> Claim | None:
         """Like `fetch`, on a connection that no other request waits for."""
@@ -74,6 +79,27 @@ class Downloads:
         finally:
             self.connections.pop(download.first.project, None)
             http.close()
+
+    @contextmanager
+    def _reporting_if_slow(self, attempt: Attempt) -> Generator[None]:
+        """Report the block's download after SLOW_DOWNLOAD_S. It may last for minutes, or outlast the process."""
+        subject, delivery = f"commands of {attempt.project}", str(attempt.delivery)
+
+        def report() -> None:
+            known = self._conditions.get(subject)
+            is_same = known and known.delivery in ("", delivery) and known.attempt == attempt.attempt
+            if not (known and is_same and known.code in TRANSIT_CODES):  # Such a condition says more about the cause.
+                text = f"a command has not arrived after {SLOW_DOWNLOAD_S:.0f} s of downloading: {attempt}"
+                self._conditions.report(
+                    subject, "download_slow", text, SLOW_ADVICE, delivery=delivery, attempt=attempt.attempt
+                )
+
+        timer = start_timer(SLOW_DOWNLOAD_S, report)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()  # A late report would outlast the download.
 
     def _report_lost(self, attempt: Attempt) -> None:
         subject, text = f"commands of {attempt.project}", f"a command was lost in transit: {attempt}"
