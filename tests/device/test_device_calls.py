@@ -320,6 +320,16 @@ def test_a_slow_response_may_take_as_long_as_it_makes_progress(monkeypatch: pyte
             assert len(client.get("/").read(str)) == 270_000
 
 
+@pytest.mark.parametrize(
+    ("error", "cause"), [(TimeoutError(), "600 bytes per second"), (ConnectionResetError(), "send timeout")]
+)
+def test_the_advice_for_a_slow_response_depends_on_who_has_ended_it(error: OSError, cause: str):
+    """Regression: the advice blamed a proxy for the device's own deadline."""
+    with pytest.raises(RequestLost) as caught:
+        http._Body(elapsed_s=195, received_bytes=77_000).raise_if_slow(error, 1e6)
+    assert cause in caught.value.advice
+
+
 @pytest.mark.parametrize("is_long_poll", [False, True])
 def test_the_pause_after_a_throttled_request_can_be_aborted(monkeypatch: pytest.MonkeyPatch, *, is_long_poll: bool):
     def pause_s(*_: object) -> float:

@@ -23,7 +23,14 @@ from postseal import tracing
 from postseal.device import system
 from postseal.device.interrupts import Latch, holding
 from postseal.device.network import responses
-from postseal.device.network.connection import Connection, LoginRefused, Offline, TimedOut, network_error
+from postseal.device.network.connection import (
+    MIN_BYTES_PER_S,
+    Connection,
+    LoginRefused,
+    Offline,
+    TimedOut,
+    network_error,
+)
 from postseal.device.network.failover import Failover, LastResponse, blames_address, choose_outcome
 from postseal.device.network.responses import (
     LONGEST_PAUSE_S,
@@ -266,6 +273,8 @@ class _Body:
         if not (self.is_doubted and isinstance(error, TimeoutError)):  # Timeouts give later requests more time.
             size = f"{self.received_bytes / 1_000:.0f} kB in {self.elapsed_s:.0f} s"
             advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
+            if isinstance(error, TimeoutError):  # The device's own deadline has ended the response.
+                advice = f"{RETRIES} use a faster link. The device needs a steady {MIN_BYTES_PER_S} bytes per second."
             problem = f"the link is too slow: a response ended after {size}"
             raise RequestLost(problem, advice=advice, code="link_too_slow") from None
 
