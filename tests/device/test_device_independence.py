@@ -634,7 +634,8 @@ def test_a_failed_download_pauses_its_project_for_at_most_a_lease(
     until_s = receiver._downloads._skipped_until_s.get("apollo", 0)
     assert until_s <= time.monotonic() + receiver._claims.lease_s * has_others
     [advice] = [each.advice for each in device.status().conditions if each.code == "command_blocked"]
-    assert re.search(r"tries again after [\d :-]+Z" if has_others else "tries again when the service", advice)
+    assert advice.startswith("The device retries automatically. If this persists, look for")
+    assert ("pauses the project" in advice) == has_others
 
 
 def test_receive_does_not_wait_for_the_upload_of_another_project(

@@ -42,8 +42,12 @@ MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the 
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that is not retried within this time has expired or was cancelled.
 # With these codes, no handler has failed. The service therefore repeats the command by the end of its lease.
 TRANSIT_CODES: Final = (
-    *(Unreachable.code, "not_the_service", "proxy_failed"),
-    *("command_blocked", "link_too_slow", "download_slow"),
+    Unreachable.code,
+    "not_the_service",
+    "proxy_failed",
+    "command_blocked",
+    "link_too_slow",
+    "download_slow",
 )
 
 

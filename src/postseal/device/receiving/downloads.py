@@ -16,7 +16,8 @@ from postseal.device.system import start_timer
 from postseal.errors import RETRIES, Unreachable
 
 SLOW_DOWNLOAD_S: Final = 5.0  # A download that lasts longer is a condition until its commands have arrived.
-BLOCKED_ADVICE: Final = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
+BLOCKED_ADVICE: Final = f"{RETRIES} look for a very slow link, or a firewall or proxy that refuses its size or content."
+PAUSE_ADVICE: Final = "After each failure, a running process pauses the project for one lease."
 SLOW_ADVICE: Final = (
     "The project's later commands wait. If this persists, check the link's speed, and look for a firewall or proxy."
     " Allow a run ten minutes for a large command on a slow link."
@@ -119,12 +120,10 @@ class Downloads:
 
         The pause gives the other projects a turn, and lets a single `receive` return.
         """
-        retry, lease_s = "when the service repeats the command", self._claims.lease_s
-        if pauses:
-            self._skipped_until_s[attempt.project] = time.monotonic() + lease_s
-            retry = time.strftime("after %Y-%m-%d %H:%M:%SZ", time.gmtime(time.time() + lease_s))
         problem, code, advice = f"a command does not get through ({error.problem})", error.code, error.advice
         if code != "link_too_slow":
             code, advice = "command_blocked", BLOCKED_ADVICE
-        advice = advice.replace(RETRIES, "If this persists,")
-        self._failures.report(attempt, code, problem, f"The device tries again {retry}. {advice} {CANCEL_ADVICE}")
+        if pauses:
+            self._skipped_until_s[attempt.project] = time.monotonic() + self._claims.lease_s
+            advice = f"{advice} {PAUSE_ADVICE}"
+        self._failures.report(attempt, code, problem, f"{advice} {CANCEL_ADVICE}")
