@@ -477,15 +477,13 @@ def test_a_command_that_hangs_in_every_run_goes_last(plane: Plane, home: Path, m
     def end_run(*arguments: Any, **options: Any) -> object:
         response = post(*arguments, **options)
         if b'"envelope"' in response.body and b"apollo" in response.body:
-            if "only" in arguments[2]:  # The download hangs until it counts as slow.
-                until((home / "condition.commands of apollo").exists)
             raise KeyboardInterrupt
         return response
 
     def run_until_the_time_limit() -> None:
         with monkeypatch.context() as patched, Device(home) as run:
             patched.setattr(claims.Claims, "post", end_run)
-            patched.setattr(downloads, "SLOW_DOWNLOAD_S", 0)
+            patched.setattr(downloads, "SLOW_DOWNLOAD_S", 600)  # Each run ends before its download counts as slow.
             with pytest.raises(KeyboardInterrupt):
                 run.receive(lambda command: handled.append(command.project))
         plane.make_due()

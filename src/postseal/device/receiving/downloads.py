@@ -35,6 +35,7 @@ class Downloads:
         self._claims, self._http, self._home, self._outbox = claims, http, home, outbox
         self._conditions, self._failures = home.conditions, Failures(home.conditions)
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
+        self._latest_project = ""  # The project whose download has started last.
         self.connections: dict[str, HttpClient] = {}  # The requests of `fetch_on_own_connection`, by project.
 
     def find_skipped_projects(self) -> set[str]:
@@ -46,7 +47,7 @@ class Downloads:
         """Return the commands, or None if there are none now. Raises Unreachable if the download must be repeated."""
         first = download.first
         project, subject = first.project, f"commands of {first.project}"
-        earlier = self._conditions.get(subject)
+        earlier, self._latest_project = self._conditions.get(subject), project
         if not (earlier or download.claim.is_harmless):  # The process may end during the download.
             self._report_lost(first)
         try:
@@ -69,6 +70,12 @@ class Downloads:
         """Return the projects whose latest command has not arrived, perhaps in an earlier run."""
         conditions = {project: self._conditions.get(f"commands of {project}") for project in projects}
         return {project for project, each in conditions.items() if each and each.code in TRANSIT_CODES}
+
+    def report_abandoned(self) -> None:
+        """Report the download that a run ends in, even if it is not slow yet. The next run puts its project last."""
+        download = self._claims.downloads.get(self._latest_project)
+        if download and not self._conditions.get(f"commands of {download.first.project}"):
+            self._report_lost(download.first)
 
     def fetch_on_own_connection(self, download: Download) -> Claim | None:
         """Like `fetch`, on a connection that no other request waits for."""

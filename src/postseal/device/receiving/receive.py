@@ -13,7 +13,7 @@ the call switches to threads, and ignores `stop`.
 
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
-A project also runs last if the download of its latest command has failed, or was slow and has not ended.
+A project also runs last if the download of its latest command has failed or has not ended.
 """
 
 import math
@@ -701,6 +701,8 @@ class Receiver:
         elif "receiving" not in self._conditions.logged:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
+        if not self._call.has_threads:
+            self._downloads.report_abandoned()
 
     def report_abandoned_requests(self) -> None:
         """Report the requests that a stop is about to abort. Otherwise short runs would leave no condition."""
