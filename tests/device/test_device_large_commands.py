@@ -104,6 +104,27 @@ def test_a_slow_download_is_reported_until_it_ends(
     assert at_start == []
 
 
+@pytest.mark.usefixtures("small_claims", "unordered")
+def test_a_slow_download_keeps_the_failure_of_another_command(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the download's condition replaced the failure, and the download's end cleared it."""
+
+    def report_at_once(_delay_s: float, report: Callable[[], None]) -> Mock:
+        report()
+        return Mock()
+
+    monkeypatch.setattr(downloads, "start_timer", timers := Mock(side_effect=report_at_once))
+    [failing] = plane.deliver("sensor", project="apollo")
+    assert device.receive(Mock(side_effect=ValueError)).deferred == 1
+    plane.query("UPDATE queue SET due_at = now() + interval '1 hour' WHERE tenant = %s")
+    plane.deliver("sensor", project="apollo")
+    with device.connected(print):
+        until(lambda: "delivered" in plane.states("sensor"))
+    timers.assert_called()
+    assert ("handler_failed", str(failing.delivery)) in [(c.code, c.delivery) for c in device.status().conditions]
+
+
 @pytest.mark.usefixtures("small_claims")
 def test_a_slow_download_stays_in_the_status_after_a_stop(
     plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, new_threads: NewThreads

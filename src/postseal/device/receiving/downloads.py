@@ -94,13 +94,16 @@ class Downloads:
         subject, delivery = f"commands of {attempt.project}", str(attempt.delivery)
 
         def report() -> None:
-            known = self._conditions.get(subject)
-            is_same = known and known.delivery in ("", delivery) and known.attempt == attempt.attempt
-            if not (known and is_same and known.code in TRANSIT_CODES):  # Such a condition says more about the cause.
-                text = f"a command has not arrived after {SLOW_DOWNLOAD_S:.0f} s of downloading: {attempt}"
-                self._conditions.report(
-                    subject, "download_slow", text, SLOW_ADVICE, delivery=delivery, attempt=attempt.attempt
-                )
+            if known := self._conditions.get(subject):
+                is_same_command, is_transit = known.delivery in ("", delivery), known.code in TRANSIT_CODES
+                if is_same_command and is_transit and known.attempt == attempt.attempt:
+                    return  # The known condition says more about the cause.
+                if not (is_same_command or is_transit):
+                    return  # The end of this download would clear the failure of another command.
+            text = f"a command has not arrived after {SLOW_DOWNLOAD_S:.0f} s of downloading: {attempt}"
+            self._conditions.report(
+                subject, "download_slow", text, SLOW_ADVICE, delivery=delivery, attempt=attempt.attempt
+            )
 
         timer = start_timer(SLOW_DOWNLOAD_S, report)
         try:
