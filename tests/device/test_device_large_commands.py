@@ -125,6 +125,16 @@ def test_a_slow_download_keeps_the_failure_of_another_command(
     assert ("handler_failed", str(failing.delivery)) in [(c.code, c.delivery) for c in device.status().conditions]
 
 
+def test_a_download_needs_no_thread_for_its_timer(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: without a free thread, the download did not start, and the command stayed leased."""
+    plane.deliver("sensor", project="apollo")
+    device._home.conditions.report("claiming", "interrupted", "an earlier run was stopped")  # Claims omit commands.
+    no_thread = Mock(side_effect=Unreachable("a thread is needed", code="no_thread"))
+    monkeypatch.setattr(downloads, "start_timer", no_thread)
+    assert device.receive(print).handled == 1
+    no_thread.assert_called()
+
+
 @pytest.mark.usefixtures("small_claims")
 def test_a_slow_download_stays_in_the_status_after_a_stop(
     plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, new_threads: NewThreads

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -105,12 +105,15 @@ class Downloads:
                 subject, "download_slow", text, SLOW_ADVICE, delivery=delivery, attempt=attempt.attempt
             )
 
-        timer = start_timer(SLOW_DOWNLOAD_S, report)
+        timer = None
         try:
+            with suppress(Unreachable):  # The download also works without a thread for the report.
+                timer = start_timer(SLOW_DOWNLOAD_S, report)
             yield
         finally:
-            timer.cancel()
-            timer.join()  # A late report would outlast the download.
+            if timer:
+                timer.cancel()
+                timer.join()  # A late report would outlast the download.
 
     def _report_lost(self, attempt: Attempt) -> None:
         subject, text = f"commands of {attempt.project}", f"a command was lost in transit: {attempt}"
