@@ -1,11 +1,13 @@
 """A large command delays no other project, and its download costs no attempt."""
 
 import socket
+import sys
 import threading
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
+from types import FrameType
 from unittest.mock import Mock
 
 import pytest
@@ -133,6 +135,23 @@ def test_a_download_needs_no_thread_for_its_timer(plane: Plane, device: Device, 
     monkeypatch.setattr(downloads, "start_timer", no_thread)
     assert device.receive(print).handled == 1
     no_thread.assert_called()
+
+
+def test_an_interrupt_at_the_end_of_a_download_cancels_its_timer(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: while the application held the traceback, the timer reported a command that had arrived."""
+
+    def interrupt(frame: FrameType, _event: str, _argument: object) -> None:
+        if frame.f_code.co_name == "__exit__":
+            raise KeyboardInterrupt
+
+    def download() -> None:
+        with device._workers.receiver._downloads._reporting_if_slow(Mock()):
+            sys.settrace(interrupt)
+
+    monkeypatch.setattr(downloads, "start_timer", start_timer := Mock())
+    with pytest.raises(KeyboardInterrupt) as _held:
+        download()
+    start_timer.return_value.cancel.assert_called_once()
 
 
 @pytest.mark.usefixtures("small_claims")

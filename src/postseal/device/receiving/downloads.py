@@ -2,10 +2,11 @@
 
 import time
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from postseal.device.interrupts import interruptible
 from postseal.device.network.http import HttpClient
 from postseal.device.receiving.claims import Claim, Claims, Download, is_blocked
 from postseal.device.receiving.dispatch import TRANSIT_CODES, Failures
@@ -88,7 +89,7 @@ class Downloads:
             self.connections.pop(download.first.project, None)
             http.close()
 
-    @contextmanager
+    @interruptible
     def _reporting_if_slow(self, attempt: Attempt) -> Generator[None]:
         """Report the block's download after SLOW_DOWNLOAD_S. It may last for minutes, or outlast the process."""
         subject, delivery = f"commands of {attempt.project}", str(attempt.delivery)
