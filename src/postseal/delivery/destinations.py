@@ -340,13 +340,14 @@ def _created_view(created: Document) -> View:
 async def create_destination(operator: Operator, request: NewDestination) -> CreatedDestination:
     """Create a destination. Its secrets are shown only once."""
     project, name = request.project, request.destination
-    exists = bool(await operator.fetch(_Row, FIND, request))
+    is_taken = bool(await operator.fetch(_Row, FIND, request))
     if request.url:
         require_valid_url(operator, request.url)
     else:
-        # The lock keeps the device from being retired until this commits. All tenants' ingest can wait for that lock,
-        # so a conflict must not take it and then wait for the existing destination.
-        device = await (streams.find if exists else streams.lock)(operator.connection, operator.tenant, project, name)
+        # The lock keeps the device from being retired until this commits. The group commit of all tenants waits
+        # for that lock, so a request that will be refused does not take it.
+        read_stream = streams.find if is_taken else streams.lock
+        device = await read_stream(operator.connection, operator.tenant, project, name)
         if device is None:
             raise AdminError(
                 Reason.NOT_FOUND, f"project {project!r} has no device {name!r}: enrol it in this project first"
@@ -356,7 +357,7 @@ async def create_destination(operator: Operator, request: NewDestination) -> Cre
 
     max_pending = request.max_pending or operator.settings.max_pending
     unordered = request.mode == "push" if request.unordered is None else request.unordered
-    rows = [] if exists else await operator.fetch(_Row, CREATE, request, unordered=unordered, max_pending=max_pending)
+    rows = [] if is_taken else await operator.fetch(_Row, CREATE, request, unordered=unordered, max_pending=max_pending)
     if not rows:
         raise AdminError(
             Reason.CONFLICT,

@@ -238,7 +238,7 @@ class FeedReader:
             return FeedPage([], after, "", head)
         end = ranges[-1]
         if selection == EVERYTHING:
-            self.permits = 0.0  # The page returns all that was scanned, and the caller pays for its size.
+            self.permits = 0.0  # Without a selection, the caller pays only for the size of the page.
 
         selected = (
             (each.stream, each.item(position))

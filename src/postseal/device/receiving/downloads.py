@@ -16,12 +16,12 @@ from postseal.device.storage.home import Home
 from postseal.device.system import start_timer
 from postseal.errors import RETRIES, Unreachable
 
-SLOW_DOWNLOAD_S: Final = 5.0  # A download that lasts longer is a condition until its commands have arrived.
+SLOW_DOWNLOAD_S: Final = 5.0  # The status shows a longer download until its commands have arrived.
 BLOCKED_ADVICE: Final = f"{RETRIES} look for a very slow link, or a firewall or proxy that refuses its size or content."
 PAUSE_ADVICE: Final = "After each failure, a running process pauses the project for one lease."
 SLOW_ADVICE: Final = (
     "The project's later commands wait. If this persists, check the link's speed, and look for a firewall or proxy."
-    " Allow a run ten minutes for a large command on a slow link."
+    " On a slow link, a large command can need a run of ten minutes."
 )
 LOST_ADVICE: Final = (
     "Unless this process still downloads the command, the service repeats it after its lease."
@@ -91,7 +91,7 @@ class Downloads:
 
     @interruptible
     def _reporting_if_slow(self, attempt: Attempt) -> Generator[None]:
-        """Report the block's download after SLOW_DOWNLOAD_S. It may last for minutes, or outlast the process."""
+        """Report a download that still runs after SLOW_DOWNLOAD_S, because the process may end before it does."""
         subject, delivery = f"commands of {attempt.project}", str(attempt.delivery)
 
         def report() -> None:
