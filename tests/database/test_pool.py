@@ -471,6 +471,16 @@ async def test_waiting_for_a_connection_share_times_out(database: Database, monk
     assert gate.inside == 1
 
 
+async def test_a_wait_for_a_share_names_an_outage(shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: while PostgreSQL was stopped, readers were told to send fewer requests."""
+    async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database:
+        monkeypatch.setattr(database._shares, "_wait_s", 0.01)
+        monkeypatch.setattr(Database, "connect_failure", "connection refused")
+        async with database._shares.permit("acme"):
+            with pytest.raises(Unavailable, match="the database cannot be used"):
+                await database.transact(Gate().wait, tenant="acme")
+
+
 async def test_invented_credentials_do_not_delay_a_valid_one(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postseal.database.pool.SLOW_LOOKUP_S", 60)
     credentials = [*(generate_credential() for _ in range(500)), enrol(access).token]

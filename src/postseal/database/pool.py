@@ -224,7 +224,10 @@ class Shares:
     The last of `total` permits is reserved for tenants that hold none. A tenant's first permit is always granted.
     """
 
-    def __init__(self, limit: int, *, wait_s: float, total: float = math.inf) -> None:
+    def __init__(
+        self, limit: int, *, wait_s: float, total: float = math.inf, has_outage: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._has_outage = has_outage
         self._limit = limit
         self._total = total
         self._held = Counter[str]()
@@ -256,6 +259,8 @@ class Shares:
                     self._grant()
                     await granted.wait()
             except TimeoutError:
+                if self._has_outage():
+                    raise Unavailable(UNUSABLE) from None
                 if self.finished == finished_before:
                     raise Unavailable(BUSY, for_log=STALLED) from None
                 raise Unavailable(SHARE_USED, is_excess=True) from None
@@ -302,7 +307,9 @@ class Database:
     _open: ClassVar[dict[Database, asyncio.AbstractEventLoop]] = {}
 
     def __init__(self, conninfo: str, *, prepare: bool, size: int = POOL_SIZE) -> None:
-        self._shares = Shares(max(1, size // TENANT_SHARES), wait_s=POOL_WAIT_S, total=size)
+        self._shares = Shares(
+            max(1, size // TENANT_SHARES), wait_s=POOL_WAIT_S, total=size, has_outage=lambda: bool(self.connect_failure)
+        )
         self._conninfo = conninfo
         self.keeps_sessions = prepare
         """False if the settings say that a pooler in transaction mode may share server sessions."""
