@@ -202,7 +202,7 @@ async def read_cursor(connection: Connection, partition: Partition, reader: str 
     """Return the acknowledged position and what to read. `reader` is None for a partition that was never claimed."""
     row = await (await connection.execute(READ_CURSOR + NAMED, structs.asdict(partition))).fetchone()
     if row is None:
-        raise _not_found(partition.subscription)
+        raise _not_found(partition.subscription, "If a restore or a failover has lost it, restart the reader")
     partitions, device, kind, position, current_reader = row
     if partitions != partition.partitions:
         raise Refused(Reason.CONFLICT, f"the subscription has {partitions} partitions: name one as i/{partitions}")
@@ -233,8 +233,9 @@ async def acknowledge(connection: Connection, partition: Partition, reader: str 
     return (await read_cursor(connection, partition, reader))[0]
 
 
-def _not_found(name: str) -> Refused:
-    return Refused(Reason.NOT_FOUND, f"the project has no subscription {name!r}: see `postseal subscription list`")
+def _not_found(name: str, advice: str = "") -> Refused:
+    problem = f"the project has no subscription {name!r}: see `postseal subscription list`"
+    return Refused(Reason.NOT_FOUND, f"{problem}. {advice}" if advice else problem)
 
 
 class NewSubscription(SubscriptionSettings):
