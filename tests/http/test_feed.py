@@ -18,6 +18,7 @@ from served import Site, running_site
 
 from fleet import as_owner, enrol, payload_of
 from postseal.database import arrays
+from postseal.database.pool import Database
 from postseal.delivery.sweep import composed_sweep
 from postseal.feed import polls, subscriptions
 from postseal.feed.events import CLOUDEVENTS, FeedPage, FeedReader
@@ -270,6 +271,27 @@ def test_acknowledging_is_cumulative_and_idempotent(project: Project):
     project.send(project.a, 4)
     project.send(project.b, 1)
     assert summarise(project.get("subscriptions/late/events").document) == ["5:b1"]
+
+
+def test_an_ack_checks_its_position_in_the_transaction_that_stores_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a failover between two transactions stored a position beyond the head, and events were skipped."""
+    project.send(project.a, 1, 2, 3)
+    project.call()
+    transact = Database.transact
+
+    async def transact_after_failover(database: Database, work: Any, **options: Any) -> Any:
+        if options["tenant"] == project.a.tenant:
+            project.sql("UPDATE feeds SET head = 1 WHERE tenant = %s")
+        return await transact(database, work, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Database, "transact", transact_after_failover)
+        response = project.call("/ack", position=3)
+    project.sql("UPDATE feeds SET head = 3 WHERE tenant = %s")  # The devices have resent their events.
+    assert project.get("subscriptions/billing").document["positions"] == [0]
+    assert response.reason == "position_lost"
 
 
 def test_a_claim_or_a_seek_fences_the_reader_of_a_partition(project: Project):

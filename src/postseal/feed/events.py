@@ -14,9 +14,9 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from postseal.database import arrays, clock
-from postseal.database.exchange import Call, Statement
+from postseal.database.exchange import Call, Statement, exchange
 from postseal.database.pool import Connection, Database
-from postseal.database.transaction import read_rows
+from postseal.database.transaction import SET_PLANS, read_rows
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.registry.authentication import BYTES_PER_PERMIT
 from postseal.registry.feed import FeedKey
@@ -157,6 +157,7 @@ FROM (
 WHERE coalesce(earlier_bytes, 0) < %(max_bytes)s::bigint
 ORDER BY number
 """
+_USE_INDEX_PLANS = Statement(f"SELECT {SET_PLANS}")
 _READ_RANGES = Statement(READ_RANGES)
 _READ_EVENTS = Statement(READ_EVENTS)
 
@@ -260,36 +261,12 @@ class FeedReader:
             return FeedPage(items, end.last_position, end.check, head)
         return FeedPage(items[:limit], last.position, last.check, head)
 
-    async def require_position(self, position: int, check: str) -> None:
-        """Raise Refused unless the feed has reached `position` and the item there still has this `check`."""
-        await self._read_ranges(position, check, 1)
-
     async def _read_ranges(self, after: int, check: str, limit: int) -> tuple[int, list[_Range]]:
-        rows = await self._fetch(
-            _READ_RANGES(
-                tenant=self._feed.tenant.encode(),
-                project=self._feed.project.encode(),
-                after=arrays.int8(after),
-                limit=arrays.int8(limit),
-                device=(self._selection.device or "").encode(),
-                partition=arrays.int8(self._selection.partition),
-                partitions=arrays.int8(self._selection.partitions),
-            )
-        )
-        head = rows[0][0] if rows else 0
-        ranges = [_Range._make(row[1:]) for row in rows if row[1] is not None]
+        head, ranges = _parse_ranges(await self._fetch(_select_ranges(self._feed, self._selection, after, limit)))
         if ranges:
             positions = ranges[-1].last_position - max(after, ranges[0].first_position - 1)
             self.permits += min(limit - 1, positions) / RANGES_PER_PERMIT
-        advice = (
-            "Check that the position comes from this project's feed. After a restore or a failover of the database, "
-            "restart the reader. Without a subscription, read again from position 0, or from a position that you "
-            "reached before the lost changes. Clear the stored `check`, and skip the eventIds that you know."
-        )
-        if after > head:
-            raise Refused(Reason.POSITION_LOST, f"The feed ends at position {head}, before {after}. {advice}")
-        if check and ranges and ranges[0].first_position <= after and check != ranges[0].check:
-            raise Refused(Reason.POSITION_LOST, f"Position {after} has another item than the one you read. {advice}")
+        _refuse_if_lost(after, check, head, ranges)
         return head, ranges
 
     async def _load_events(self, wanted: list[tuple[int, FeedItem]]) -> list[FeedItem]:
@@ -337,6 +314,44 @@ class FeedReader:
             return await read_rows(connection, call, tenant=self._feed.tenant)
 
         return await self._database.exchange(read_feed, tenant=self._feed.tenant)
+
+
+async def require_position(connection: Connection, feed: FeedKey, position: int, check: str) -> None:
+    """Raise Refused unless the feed has reached `position` and the item there still has this `check`.
+
+    Call this in the transaction that stores the position. After a failover, an earlier check would prove nothing.
+    """
+    _, found = await exchange(connection, [_USE_INDEX_PLANS(), _select_ranges(feed, EVERYTHING, position, 1)])
+    _refuse_if_lost(position, check, *_parse_ranges(found.rows))
+
+
+def _select_ranges(feed: FeedKey, selection: Selection, after: int, limit: int) -> Call:
+    return _READ_RANGES(
+        tenant=feed.tenant.encode(),
+        project=feed.project.encode(),
+        after=arrays.int8(after),
+        limit=arrays.int8(limit),
+        device=(selection.device or "").encode(),
+        partition=arrays.int8(selection.partition),
+        partitions=arrays.int8(selection.partitions),
+    )
+
+
+def _parse_ranges(rows: list[tuple[Any, ...]]) -> tuple[int, list[_Range]]:
+    """Return the feed's head and the ranges."""
+    return rows[0][0] if rows else 0, [_Range._make(row[1:]) for row in rows if row[1] is not None]
+
+
+def _refuse_if_lost(position: int, check: str, head: int, ranges: list[_Range]) -> None:
+    advice = (
+        "Check that the position comes from this project's feed. After a restore or a failover of the database, "
+        "restart the reader. Without a subscription, read again from position 0, or from a position that you "
+        "reached before the lost changes. Clear the stored `check`, and skip the eventIds that you know."
+    )
+    if position > head:
+        raise Refused(Reason.POSITION_LOST, f"The feed ends at position {head}, before {position}. {advice}")
+    if check and ranges and ranges[0].first_position <= position and check != ranges[0].check:
+        raise Refused(Reason.POSITION_LOST, f"Position {position} has another item than the one you read. {advice}")
 
 
 def encode_cloudevents(feed: FeedKey, items: Sequence[FeedItem]) -> bytes:

@@ -23,6 +23,7 @@ from postseal.feed.events import (
     Position,
     Selection,
     encode_cloudevents,
+    require_position,
 )
 from postseal.feed.subscriptions import Partition, PartitionClaim, Subscription, SubscriptionSettings
 from postseal.http.responses import NO_STORE, Response, from_content
@@ -204,8 +205,11 @@ class FeedEndpoints:
     async def acknowledge(self, request: ApiRequest[Nothing, FeedAck]) -> AcknowledgedPosition:
         """Advance a partition's cursor. A position at or below the cursor changes nothing."""
         body, partition = request.body, _partition(request, request.body.partition)
-        await FeedReader(self._service.reads, _feed(request)).require_position(body.position, body.check)
-        advance = partial(subscriptions.acknowledge, partition=partition, reader=body.reader, position=body.position)
+
+        async def advance(connection: Connection) -> int:
+            await require_position(connection, _feed(request), body.position, body.check)
+            return await subscriptions.acknowledge(connection, partition, body.reader, body.position)
+
         return AcknowledgedPosition(await self._transact(request, advance))
 
     async def _transact[T](self, request: ApiRequest[Any, Any], work: Callable[[Connection], Awaitable[T]]) -> T:
