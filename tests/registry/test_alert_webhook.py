@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from outgoing import decision, insert_intent, new_destination
 from postseal.database.access import Access, WriteGate
 from postseal.delivery.destinations import DestinationName, delete_destination
-from postseal.delivery.enqueue import outbox_of
+from postseal.delivery.enqueue import Outbox, outbox_of
 from postseal.delivery.relay import Relay
 from postseal.errors import AdminError
 from postseal.fleet import alerts
@@ -107,6 +107,27 @@ async def test_a_slow_signer_pushes_all_alerts_without_a_warning(
             await watched.evaluator().once()
     assert len(webhook.rows()) == 3
     assert "alerts_not_pushed" not in [line["event"] for line in logged]
+
+
+async def test_an_alert_is_enqueued_again_if_a_failover_loses_its_delivery(
+    watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the new primary stored a cursor beyond the alert, which was then never sent."""
+    webhook = new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+
+    async def commit_on_old_primary(*_: object) -> list[Mock]:
+        failover.undo()
+        for name in ("FIND_WEBHOOK", "ADVANCE"):  # Later statements run on a server with another start time.
+            statement = getattr(alerts, name).replace("pg_postmaster_start_time()", "to_timestamp(0)")
+            monkeypatch.setattr(alerts, name, statement)
+        return [Mock()]
+
+    with monkeypatch.context() as failover:
+        failover.setattr(Outbox, "enqueue", commit_on_old_primary)
+        await watched.evaluate(CLONE)
+    assert len(webhook.rows()) == 1
+    assert (await alerts.show_alert_status(watched.operator, Request())).waiting == 0
 
 
 async def test_an_application_cannot_suppress_an_alert_by_taking_its_key(watched: Watched, access: Access):

@@ -107,6 +107,7 @@ class _Webhook(Struct):
     pushed: int
     exists: bool
     has_disk_alert: bool
+    server: str
 
 
 CREATE_FEEDS: LiteralString = """
@@ -255,10 +256,14 @@ SELECT project, destination, pushed, EXISTS (
 ), (
     SELECT position FROM alert_entries e WHERE e.tenant = f.tenant AND position > f.pushed AND subject = 'database'
     ORDER BY position LIMIT 1
-) IS NOT NULL AS has_disk_alert
+) IS NOT NULL AS has_disk_alert, extract(epoch FROM pg_postmaster_start_time())::text AS server
 FROM alert_feeds f WHERE tenant = %(tenant)s AND destination IS NOT NULL
 """
-ADVANCE: LiteralString = "UPDATE alert_feeds SET pushed = greatest(pushed, %(position)s) WHERE tenant = %(tenant)s"
+# A failover since FIND_WEBHOOK may have lost the entries or their deliveries, so the cursor stays on another server.
+ADVANCE: LiteralString = """
+UPDATE alert_feeds SET pushed = greatest(pushed, %(position)s)
+WHERE tenant = %(tenant)s AND extract(epoch FROM pg_postmaster_start_time())::text = %(server)s
+"""
 
 
 class Evaluator:
@@ -385,7 +390,7 @@ class Evaluator:
                         # Skip an entry with a conflict, which is permanent and would block all later alerts.
                         if result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
                             return
-            await operator.transact(Operator.execute, ADVANCE, position=entries[-1].position)
+            await operator.transact(Operator.execute, ADVANCE, position=entries[-1].position, server=webhook.server)
 
 
 async def _observe_unclaimed(operator: Operator) -> None:
