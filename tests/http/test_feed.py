@@ -294,6 +294,27 @@ def test_an_ack_checks_its_position_in_the_transaction_that_stores_it(
     assert response.reason == "position_lost"
 
 
+def test_a_read_from_the_cursor_notices_a_failover_after_it_has_read_the_cursor(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the page began after a lost acknowledgement, and the next one skipped the events before it."""
+    project.send(project.a, 1, 2)
+    project.send(project.b, 1)
+    project.call()
+    project.call("/ack", position=2)
+    read = FeedReader.read
+
+    async def read_after_failover(reader: FeedReader, *arguments: Any) -> FeedPage:
+        project.sql("UPDATE subscription_cursors SET position = 0 WHERE tenant = %s")
+        project.sql("UPDATE feed_ranges SET appended_at = now() WHERE tenant = %s")  # Other events have the positions.
+        return await read(reader, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(FeedReader, "read", read_after_failover)
+        assert project.get("subscriptions/billing/events").document.get("items") is None
+    assert summarise(project.get("subscriptions/billing/events").document) == ["1:a1", "2:a2", "3:b1"]
+
+
 def test_a_claim_or_a_seek_fences_the_reader_of_a_partition(project: Project):
     project.send(project.a, 1, 2)
     project.call(partitions=2)

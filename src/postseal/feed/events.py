@@ -316,13 +316,15 @@ class FeedReader:
         return await self._database.exchange(read_feed, tenant=self._feed.tenant)
 
 
-async def require_position(connection: Connection, feed: FeedKey, position: int, check: str) -> None:
-    """Raise Refused unless the feed has reached `position` and the item there still has this `check`.
+async def require_position(connection: Connection, feed: FeedKey, position: int, check: str) -> str:
+    """Return the item's check. Raise Refused unless the feed has reached `position`, and any given `check` matches.
 
-    Call this in the transaction that stores the position. After a failover, an earlier check would prove nothing.
+    Call this in the transaction that reads or stores a cursor. After a failover, any other check would prove nothing.
     """
     _, found = await exchange(connection, [_USE_INDEX_PLANS(), _select_ranges(feed, EVERYTHING, position, 1)])
-    _refuse_if_lost(position, check, *_parse_ranges(found.rows))
+    head, ranges = _parse_ranges(found.rows)
+    _refuse_if_lost(position, check, head, ranges)
+    return ranges[0].check if ranges and ranges[0].first_position <= position else ""
 
 
 def _select_ranges(feed: FeedKey, selection: Selection, after: int, limit: int) -> Call:

@@ -167,7 +167,8 @@ class FeedEndpoints:
         """List the events of all devices of a project, in order. Set `wait` to long-poll for new ones."""
         query = request.query
         selection = Selection(query.device, query.kind, *_parse_partition(query.partition))
-        return await self._respond(request, selection, await self._poll(request, selection, query.after or 0))
+        page = await self._poll(request, selection, query.after or 0, query.check)
+        return await self._respond(request, selection, page)
 
     async def list_subscription_events(self, request: ApiRequest[SubscriptionEventsQuery, Nothing]) -> Response:
         """List the events after a subscription's cursor, or after `after`. Reading does not move the cursor."""
@@ -175,9 +176,17 @@ class FeedEndpoints:
         read_cursor = partial(
             subscriptions.read_cursor, partition=_partition(request, query.partition), reader=query.reader
         )
-        position, selection = await self._transact(request, read_cursor)
+
+        async def find_start(connection: Connection) -> tuple[Selection, int, str]:
+            position, selection = await read_cursor(connection)
+            if query.after is not None:
+                return selection, query.after, query.check
+            # The page is read in another transaction. The check reveals a failover that has moved the cursor back.
+            return selection, position, await require_position(connection, _feed(request), position, query.check)
+
+        selection, after, check = await self._transact(request, find_start)
         check_reader = partial(self._transact, request, read_cursor)  # The reader may be fenced while it waits.
-        page = await self._poll(request, selection, position if query.after is None else query.after, check_reader)
+        page = await self._poll(request, selection, after, check, check_reader)
         if query.wait and not page.items:
             await check_reader()
         return await self._respond(request, selection, page)
@@ -221,6 +230,7 @@ class FeedEndpoints:
         request: ApiRequest[Any, Nothing],
         selection: Selection,
         after: int,
+        check: str,
         on_wake: Callable[[], Awaitable[object]] | None = None,
     ) -> FeedPage:
         """Read a page. If it is empty and ends at the head, wait for an item until the request's `wait` is over.
@@ -238,7 +248,7 @@ class FeedEndpoints:
             finally:  # Charge for a refused position too, because the scan has already run.
                 authenticator.charge_caller(request.caller, int(reader.permits))
 
-        page = await read(after, query.check)
+        page = await read(after, check)
         if page.items or not query.wait:
             return page
         with waiting.register(feed, page.next, request.caller) as waiter:
