@@ -435,7 +435,8 @@ CROSS JOIN LATERAL (
 async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> CancelledDeliveries:
     """Cancel a broadcast's waiting commands and its dead letters. A command in flight may still run."""
     tenant, project, account = operator.tenant, request.project, operator.account
-    number, *_ = await operator.transact(lambda step: _find(step.connection, tenant, project, request.broadcast))
+    # Each step finds the number again, because a failover can give it to another broadcast.
+    find = partial(_find, tenant=tenant, project=project, broadcast=request.broadcast)
     result = CancelledDeliveries(0, 0)
 
     async def record(connection: Connection, count: int) -> None:
@@ -447,12 +448,14 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
             )
 
     async def cancel_unsigned(connection: Connection, after: int) -> int | None:
+        number, *_ = await find(connection)
         count, last = await broadcast_queue.cancel_some(connection, tenant, number, after)
         operator.charge(count / ROWS_PER_PERMIT)
         await record(connection, count)
         return last
 
     async def cancel_signed(connection: Connection, after: int) -> int | None:
+        number, *_ = await find(connection)
         values = {"tenant": tenant, "number": number, "after": after, "limit": broadcast_queue.MAX_TARGETS}
         keys = await (await execute_indexed(connection, LOCK_RESULTS, values)).fetchall()
         operator.charge(len(keys) / ROWS_PER_PERMIT)  # A repeated call cancels nothing, but locks every destination.

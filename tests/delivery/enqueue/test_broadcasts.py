@@ -265,6 +265,28 @@ async def cancel(access: Access, outbox: Outbox, broadcast: str) -> tuple[int, d
     return result.cancelled, {state: count for state, count in shown.states.items() if count}
 
 
+@pytest.mark.parametrize("is_signed", [False, True])
+async def test_a_cancellation_spares_a_broadcast_that_takes_its_number_after_a_failover(
+    outbox: Outbox, devices: list[Destination], access: Access, monkeypatch: pytest.MonkeyPatch, *, is_signed: bool
+):
+    sent = await send(outbox, "command-1")
+    if is_signed:
+        await drain(outbox)
+    steps = iter(range(3))
+
+    async def fail_over(_: Operator) -> None:
+        if next(steps, None) == is_signed:  # The first step cancels unsigned commands, and the second signed ones.
+            with as_owner(access) as owner:
+                owner.execute("UPDATE broadcasts SET broadcast = gen_random_uuid()")
+
+    monkeypatch.setattr(Operator, "require_credential", fail_over)
+    with pytest.raises((Refused, AdminError), match=re.escape(broadcasts.NO_BROADCAST)):
+        await cancel(access, outbox, sent.broadcast)
+    await drain(outbox)
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT FROM queue").rowcount == len(devices)
+
+
 @pytest.mark.usefixtures("devices")
 async def test_results_keep_a_device_whose_name_a_push_destination_has_taken(outbox: Outbox, access: Access):
     sent = await send(outbox, "first")
