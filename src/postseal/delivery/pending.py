@@ -8,7 +8,7 @@ See `queue` for the lock order and the form of the joins.
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
@@ -20,7 +20,7 @@ from postseal.database import arrays, clock
 from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery import broadcast_queue
 from postseal.delivery.queue import COUNT_SETTLED
-from postseal.errors import AdminError, Reason
+from postseal.errors import AdminError, Reason, Unavailable
 from postseal.registry.fields import Id, ProjectFilter, Request, Result, doc
 from postseal.registry.operation import ROWS_PER_PERMIT, Document, Operator, Table, operation
 from postseal.rules.delivery import Code
@@ -271,6 +271,23 @@ async def change_next(
     return step, [first._replace(after=step.last), *others]
 
 
+READ_NAMES: LiteralString = """
+SELECT d.stream, d.project, d.destination FROM unnest(%(streams)s::bigint[]) AS w (stream)
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations d WHERE d.tenant = %(tenant)s AND d.stream BETWEEN w.stream AND w.stream
+    ORDER BY d.stream LIMIT 1
+) AS d
+"""
+
+
+async def require_names(operator: Operator, names: Mapping[int, tuple[str, str]]) -> None:
+    """Raise Unavailable unless each stream still has this project and destination. A failover can reuse its id."""
+    values = {"tenant": operator.tenant, "streams": arrays.int8s(list(names))}
+    rows = await (await execute_indexed(operator.connection, READ_NAMES, values)).fetchall()
+    if {stream: (project, destination) for stream, project, destination in rows} != names:
+        raise Unavailable("a destination vanished during the call, as in a failover: repeat the call")
+
+
 async def _change_all(
     operator: Operator,
     request: PendingDeliveries,
@@ -291,6 +308,7 @@ async def _change_all(
     async def run_batch(operator: Operator, page: dict[int, _Backlog], spans: list[Span]) -> tuple[Step, list[Span]]:
         step, remaining = await change(operator.connection, operator.tenant, spans, request.code)
         if step.changed:
+            await require_names(operator, {each: (page[each].project, page[each].destination) for each in step.streams})
             operator.charge(step.changed / ROWS_PER_PERMIT)
             events = [
                 (page[stream].project, {"destination": page[stream].destination, "code": request.code, "deliveries": n})

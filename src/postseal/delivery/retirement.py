@@ -141,6 +141,7 @@ async def _cancel_batch(operator: Operator, request: DeviceName, destination: _D
     span = pending.Span(destination.stream, destination.highest, after)
     step = await pending.cancel(operator.connection, operator.tenant, [span])
     if step.changed:
+        await pending.require_names(operator, {destination.stream: (destination.project, request.device)})
         await operator.audit(
             "delivery.cancel", destination.project, destination=request.device, deliveries=step.changed
         )

@@ -14,7 +14,7 @@ import pytest
 from structlog.testing import capture_logs
 from test_enqueue import FailingKeys, enqueue_one, enqueued, refuse
 
-from fleet import as_owner
+from fleet import as_owner, enrol
 from outgoing import (
     PROJECT,
     TENANT,
@@ -34,7 +34,9 @@ from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.enqueue import NotEnqueued, Outbox
 from postseal.delivery.failover import begin_timeline
 from postseal.delivery.relay import Relay
+from postseal.delivery.retirement import retire_device
 from postseal.errors import AdminError, Reason, Refused, Unavailable
+from postseal.registry.devices import DeviceName
 from postseal.registry.operation import Operator
 from postseal.registry.signing_keys import PemFolder, SigningFailed
 from postseal.service.backlog import read_intents
@@ -704,3 +706,32 @@ async def test_a_count_keeps_no_plan_from_when_the_queue_was_empty(access: Acces
             counted, read = await operator.transact(count)
     assert counted == 5_000
     assert read <= counted
+
+
+@pytest.mark.parametrize("is_retirement", [False, True])
+async def test_a_bulk_cancellation_spares_a_destination_that_takes_its_stream_after_a_failover(
+    outbox: Outbox, access: Access, public_key: bytes, monkeypatch: pytest.MonkeyPatch, *, is_retirement: bool
+):
+    enrol(access, "a")
+    device = new_destination(access, "a", mode="pull")
+    await enqueued(outbox, delivery_request("a"))
+    transact = Operator.transact
+
+    async def fail_over(operator: Operator, step: Any, *arguments: Any, **options: Any) -> Any:
+        if step.__name__ in ("run_batch", "_cancel_batch"):
+            with as_owner(access) as owner:
+                owner.execute("UPDATE destinations SET destination = 'other' WHERE stream = %s", [device.stream])
+        return await transact(operator, step, *arguments, **options)
+
+    monkeypatch.setattr(Operator, "transact", fail_over)
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        operator = Operator(admin, Settings(), "owner-1", TENANT, delivery_database=outbox.database, outbox=outbox)
+        call = (
+            retire_device(operator, DeviceName("a"))
+            if is_retirement
+            else pending.cancel_all(operator, pending.PendingDeliveries(PROJECT, "a"))
+        )
+        with pytest.raises(Unavailable, match="failover"):
+            await call
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT FROM queue").rowcount == 1
