@@ -281,7 +281,7 @@ CROSS JOIN LATERAL (
 
 
 async def require_names(operator: Operator, names: Mapping[int, tuple[str, str]]) -> None:
-    """Raise Unavailable unless each stream still has this project and destination. A failover can reuse its id."""
+    """Raise Unavailable unless each stream still has this project and destination. A failover can reuse ids."""
     values = {"tenant": operator.tenant, "streams": arrays.int8s(list(names))}
     rows = await (await execute_indexed(operator.connection, READ_NAMES, values)).fetchall()
     if {stream: (project, destination) for stream, project, destination in rows} != names:

@@ -259,7 +259,7 @@ SELECT project, destination, pushed, EXISTS (
 ) IS NOT NULL AS has_disk_alert, extract(epoch FROM pg_postmaster_start_time())::text AS server
 FROM alert_feeds f WHERE tenant = %(tenant)s AND destination IS NOT NULL
 """
-# A failover since FIND_WEBHOOK may have lost the entries or their deliveries, so the cursor stays on another server.
+# The cursor advances only on the server that ran FIND_WEBHOOK. A failover may have lost the entries' deliveries.
 ADVANCE: LiteralString = """
 UPDATE alert_feeds SET pushed = greatest(pushed, %(position)s)
 WHERE tenant = %(tenant)s AND extract(epoch FROM pg_postmaster_start_time())::text = %(server)s

@@ -31,7 +31,7 @@ MAX_SUBSCHEMAS: Final = 1000
 MAX_DEPTH: Final = 32
 # A tenant's schema runs in a process that all tenants share, so its worst case is limited too.
 MAX_STEPS: Final = 2_000_000
-FAST_STEPS: Final = 20_000  # The limit for `Kind.is_fast`.
+FAST_STEPS: Final = 20_000  # Half a millisecond, the limit for `Kind.is_fast`.
 STEPS_PER_VALUE: Final = 8
 """The cost of applying one subschema to one value. A step takes about 25 ns."""
 COMPARISON_STEPS: Final = 80

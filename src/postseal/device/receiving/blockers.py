@@ -1,4 +1,4 @@
-"""Checks for what keeps a project's commands from running: an orphaned program, a conflict, a disabled destination."""
+"""Finds the blockers of a project's commands: an orphaned program, a sequence conflict, a disabled destination."""
 
 from contextlib import closing, suppress
 from typing import Final

@@ -1,4 +1,4 @@
-"""Downloads of the commands that a claim has lost or omitted, and the conditions of those that do not get through."""
+"""Downloads the commands that a claim has lost or omitted, and reports slow and failed downloads."""
 
 import time
 from collections.abc import Generator
@@ -30,13 +30,13 @@ LOST_ADVICE: Final = (
 
 
 class Downloads:
-    """Runs the downloads of one receiver. `Claims` decides which are due, and when to give one up."""
+    """Runs the downloads of one receiver. `Claims` decides when a download is due, and when to abandon it."""
 
     def __init__(self, claims: Claims, http: HttpClient, home: Home, outbox: Outbox) -> None:
         self._claims, self._http, self._home, self._outbox = claims, http, home, outbox
         self._conditions, self._failures = home.conditions, Failures(home.conditions)
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
-        self._latest_project = ""  # The project whose download has started last.
+        self._latest_project = ""  # The project of the most recent download.
         self.connections: dict[str, HttpClient] = {}  # The requests of `fetch_on_own_connection`, by project.
 
     def find_skipped_projects(self) -> set[str]:
@@ -73,7 +73,7 @@ class Downloads:
         return {project for project, each in conditions.items() if each and each.code in TRANSIT_CODES}
 
     def report_abandoned(self) -> None:
-        """Report the download that a run ends in, even if it is not slow yet. The next run puts its project last."""
+        """At the end of a run, report the unfinished download. The next run then serves its project last."""
         download = self._claims.downloads.get(self._latest_project)
         if download and not self._conditions.get(f"commands of {download.first.project}"):
             self._report_lost(download.first)

@@ -361,7 +361,7 @@ class Receiver:
         return crashed if call.threads and uptime_s() < since_s + self._claims.lease_s else set()
 
     def _forget_ended(self, claim: Claim, skipped: set[str]) -> None:
-        """Forget the problems of commands that the claim would have repeated if they had not ended."""
+        """Clear the conditions of commands that have ended. The claim would have included any waiting command."""
         unchecked = skipped | {*claim.disabled, *(item.project for item in claim.items if item.attempt > 1)}
         # A full claim may have left out a due command. But under steady traffic, every claim may be full.
         unsettled_s = self._claims.lease_s + LEASE_MARGIN_S if self._claims.had_room(claim) else RETRY_OVERDUE_S
@@ -478,7 +478,7 @@ class Receiver:
                 lease.verdict = "release" if must_release else self._dispatcher.dispatch(call, lease)
                 self._decide(lease)
             except BaseException as error:
-                if isinstance(error, Unreachable):  # It includes HandlerNotStarted. The handler has not run.
+                if isinstance(error, Unreachable):  # This includes HandlerNotStarted. No handler has run.
                     lease.verdict = lease.verdict or "release"
                 elif not is_interruption(error):  # The command may be the cause, so it must use up its attempts.
                     lease.take()
@@ -523,7 +523,7 @@ class Receiver:
                     downloaded = work()
             except DeviceError as error:  # The service offers the remaining commands again.
                 earlier = self._conditions.get(subject := f"commands of {project}")
-                attempt = earlier.attempt if earlier else 0  # It determines when the command is overdue.
+                attempt = earlier.attempt if earlier else 0  # The attempt determines when the command is overdue.
                 self._conditions.report_error(subject, error, f"{subject} wait", attempt=attempt)
                 pause(error)
                 if isinstance(error, HandlerNotStarted) and not self._call.has_threads:

@@ -128,7 +128,7 @@ class SyncReport:
     filled: int = 0  # Missing on both sides, and replaced by heartbeats.
     pending: int = 0
     blocked: dict[str, str] = field(default_factory=dict[str, str])  # The reason, by project.
-    has_running_upkeep: bool = field(default=False, compare=False)  # It can queue events until the device is closed.
+    has_running_upkeep: bool = field(default=False, compare=False)  # The upkeep can queue events until `close`.
 
     @property
     def settled(self) -> int:

@@ -458,7 +458,7 @@ def _vote_on_salt(frames: list[_Frame], header_salt: bytes) -> bytes | None:
         if frame.is_valid:
             votes = [each.salt for each in takewhile(lambda each: each.is_valid, frames[first:])]
             votes.append(frames[first - 1].salt if first else header_salt)  # The run is linked to this checksum too.
-            totals = Counter(each.salt for each in frames)  # Stale frames may be the majority, so this only ends a tie.
+            totals = Counter(each.salt for each in frames)  # These only break a tie: stale frames may be the majority.
             return max(votes, key=lambda salt: (votes.count(salt), totals[salt]))
     return None
 
