@@ -26,6 +26,18 @@ Rewrite = Callable[[bytes, bytes], bytes]
 Proxy = Callable[[Rewrite], AbstractContextManager[None]]
 
 
+def stalling_apollo(is_downloading: threading.Event, may_end: threading.Event) -> Callable[[bytes, bytes], bytes]:
+    """Return a proxy's hook that holds back each response with a command of apollo until `may_end` is set."""
+
+    def stall(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' in response and b"apollo" in response:
+            is_downloading.set()
+            may_end.wait(2 * WAIT_LIMIT_S)
+        return response
+
+    return stall
+
+
 @pytest.fixture
 def proxy(plane: Plane, device: Device) -> Proxy:
     """Passes each request and the service's response to a function. The device gets the function's result."""
@@ -57,12 +69,7 @@ def test_the_download_of_a_large_command_delays_no_other_project(
     monkeypatch.setattr(downloads, "SLOW_DOWNLOAD_S", 600)
     monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 600)
     is_downloading, may_end, handled = threading.Event(), threading.Event(), list[str]()
-
-    def stall_apollo(_request: bytes, response: bytes) -> bytes:
-        if b'"envelope"' in response and b"apollo" in response:
-            is_downloading.set()
-            may_end.wait(2 * WAIT_LIMIT_S)
-        return response
+    stall_apollo = stalling_apollo(is_downloading, may_end)
 
     plane.deliver("sensor", project="apollo")
     with proxy(stall_apollo), device.connected(lambda command: handled.append(command.project)):
@@ -160,12 +167,7 @@ def test_a_slow_download_stays_in_the_status_after_a_stop(
 ):
     monkeypatch.setattr(downloads, "SLOW_DOWNLOAD_S", 0)
     is_downloading, may_end = threading.Event(), threading.Event()
-
-    def stall_apollo(_request: bytes, response: bytes) -> bytes:
-        if b'"envelope"' in response and b"apollo" in response:
-            is_downloading.set()
-            may_end.wait(2 * WAIT_LIMIT_S)
-        return response
+    stall_apollo = stalling_apollo(is_downloading, may_end)
 
     plane.deliver("sensor", project="apollo")
     with proxy(stall_apollo):
