@@ -7,6 +7,7 @@ import re
 import socket
 import sys
 import threading
+import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -404,6 +405,33 @@ def test_a_failed_acknowledgement_is_not_repeated_before_its_retry_after(
         for clock.monotonic.return_value in (0.0, 1.0, 19.0, 22.0):
             feed.ack(next(feed))
         assert acks_s == [1.0, 22.0]
+
+
+@pytest.mark.parametrize(("failure_s", "pause_s"), [(5, 10), (30, 60), (86_400, 60)])
+def test_the_pause_after_a_slow_acknowledgement_follows_its_duration(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, failure_s: int, pause_s: int
+):
+    """Regression: the service refuses after 5 s in a database outage, and the cursor then stayed unsaved for 60 s."""
+    clock = Mock(wraps=time, monotonic=Mock(return_value=0.0))
+    monkeypatch.setattr(feed_module, "time", clock)
+    monkeypatch.setattr("postseal.device.network.http.time", clock)
+    send(device, 1, 2, 3, 4)
+    device.sync()
+    acks_s: list[float] = []
+
+    def refuse_first_ack(request: bytes) -> bytes | None:
+        if b"/ack" in request:
+            acks_s.append(clock.monotonic())
+            if len(acks_s) == 1:
+                clock.monotonic.return_value += failure_s
+                return answer("503 X", b"<html>")
+        return None
+
+    secret, due_s = credential(plane, "consumer"), failure_s + pause_s
+    with proxy(plane, refuse_first_ack) as url, Feed(url, secret, project=PROJECT, subscription="billing") as feed:
+        for clock.monotonic.return_value in (0, 0, due_s - 1, due_s):
+            feed.ack(next(feed))
+        assert acks_s == [0, due_s]
 
 
 def test_an_acknowledgement_waits_longer_until_a_slow_rate_limit_admits_it(

@@ -145,6 +145,7 @@ def test_failing_upkeep_is_shown_and_pauses_if_it_is_slow(
     monkeypatch.setattr(report, "REPORT_INTERVAL_S", 0.0)
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
     monkeypatch.setattr(http, "SLOW_UPKEEP_S", slow_s)
+    monkeypatch.setattr(http, "UPKEEP_PAUSE_RATIO", 1e12)
     monkeypatch.setattr(http, "UPKEEP_PAUSE_S", 1e6)
     device._store.write("UPDATE device SET credential_renews_ms = 0")
     refused: list[bytes] = []

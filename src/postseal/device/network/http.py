@@ -74,7 +74,8 @@ SHORT_PAUSE_S: Final = 2.0
 OFFLINE_PAUSE_S: Final = 10.0  # The longest pause without a network, which may return for only a short time.
 FAILOVER_S: Final = 20.0  # A database failover takes about this long, and devices should return promptly after it.
 SLOW_UPKEEP_S: Final = 5.0
-UPKEEP_PAUSE_S: Final = 2 * RESPONSE_TIMEOUT_S
+UPKEEP_PAUSE_RATIO: Final = 2
+UPKEEP_PAUSE_S: Final = UPKEEP_PAUSE_RATIO * RESPONSE_TIMEOUT_S
 NEW_NAME: Final = (
     "A retired device needs an invitation for a new name, and `postseal device init TENANT NEW-NAME --code CODE`."
 )
@@ -113,9 +114,10 @@ class Backoff:
 def upkeep_pause_s(started_s: float) -> float:
     """Return the pause after an optional request has failed. If it hangs, it must leave most of the time to other work.
 
-    The pause does not grow with the elapsed time, which includes any suspension of this process.
+    The pause has a limit, because the elapsed time includes any suspension of this process.
     """
-    return UPKEEP_PAUSE_S if time.monotonic() - started_s >= SLOW_UPKEEP_S else 0.0
+    elapsed_s = time.monotonic() - started_s
+    return min(UPKEEP_PAUSE_RATIO * elapsed_s, UPKEEP_PAUSE_S) if elapsed_s >= SLOW_UPKEEP_S else 0.0
 
 
 class Refusals:
