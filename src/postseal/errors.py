@@ -24,7 +24,6 @@ PARTLY_DONE: Final = "The change may be partly done. Repeating it is safe"
 NO_THREAD: Final = "Cannot start a thread. Raise the limit on threads: `ulimit -u` or TasksMax"
 FREE_SPACE: Final = "Free some space (`df -h`) or inodes (`df -i`)"
 PORT_IN_USE: Final = "Stop the other program, or choose another port with {option}."
-REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
 
 NO_ROUTE: Final = {
     *(errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT),

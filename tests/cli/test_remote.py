@@ -611,6 +611,25 @@ def test_follow_waits_for_retry_after(
     sleep.assert_awaited_once_with(20)
 
 
+def test_follow_retries_after_an_earlier_page(
+    cli: Cli, url: str, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.cli.feed.POLL_S", 0)
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(shared_access, tenant, None, ["apollo"], "consumer").reveal())
+    positions = [b'"next":0', b'"next":-1']
+
+    def rewind(request: bytes) -> bytes:
+        if not positions:
+            return forward(url, request.replace(b"Authorization:", b"Other:"))
+        head, _, body = forward(url, request).partition(b"\r\n\r\n")
+        nonce = re.findall(r"(?i)postseal-nonce: \w+", head.decode())
+        return answer("200 OK", body.replace(b'"next":0', positions.pop(0)), *nonce)
+
+    with proxy(url, rewind) as rewinding:
+        errors = cli("feed", "tail", tenant, "apollo", "--follow", "--url", rewinding).err
+    assert "retrying after a failure: the service returned an earlier page" in errors
+
+
 def test_follow_long_polls_at_the_head_of_the_feed(
     cli: Cli, url: str, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -139,6 +139,20 @@ def test_a_proxy_that_drops_parameters_repeats_no_event(
         next(feed)
 
 
+def test_a_feed_retries_after_an_earlier_page(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Backoff, "pause_s", lambda *_: 0.001)
+    send(device, 1, 2)
+    device.sync()
+    afters = [b"after=0&"]
+
+    def rewind_once(request: bytes) -> bytes | None:
+        return forward(plane.url, request.replace(b"after=1&", afters.pop())) if afters else None
+
+    secret = credential(plane, "consumer")
+    with proxy(plane, rewind_once) as url, Feed(url, secret, project=PROJECT, after=1, follow=False) as feed:
+        assert ([event.sequence for event in feed], afters) == ([2], [])
+
+
 @pytest.mark.usefixtures("device")
 def test_a_proxys_success_is_not_believed(plane: Plane):
     with (

@@ -11,10 +11,10 @@ import msgspec
 
 from postseal.cli.command import PROJECT, TENANT, Session, session_command
 from postseal.cli.operations import RemoteService, RemoteUnavailable
-from postseal.cli.output import TRY_AGAIN, database_errors, echo, fail, print_json, say, text
+from postseal.cli.output import TRY_AGAIN, database_errors, echo, print_json, say, text
 from postseal.cli.parsing import Between, Parameter, UsageError, flag, parse_text
 from postseal.database.pool import Connection, Database, Part
-from postseal.errors import REPEATED_PAGE, AdminError, Reason, Unavailable
+from postseal.errors import AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
 from postseal.process import exiting_on_signal
 from postseal.registry.feed import FeedKey
@@ -83,13 +83,15 @@ def tail(
 
     async def read_remotely(position: int, check: str, limit: int) -> FeedPage:
         nonlocal wait_s
+
+        def is_earlier_page(page: FeedPage) -> bool:
+            return (page.items[0].position - 1 if page.items else page.next) < position
+
         query = {"after": position, "check": check, "device": device, "kind": kind}
-        send = partial(service.send, "GET", "/events", FeedPage, query=query)
+        send = partial(service.send, "GET", "/events", FeedPage, query=query, is_earlier_page=is_earlier_page)
         # On the event loop, a request that hangs would delay Ctrl-C.
         page: FeedPage = await run_in_thread(lambda: send(limit=limit, wait_s=wait_s))
         wait_s = LONG_POLL_S if follow and limit == PAGE_ITEMS and page.next == page.head else 0
-        if (page.items[0].position - 1 if page.items else page.next) < position:
-            fail(REPEATED_PAGE)
         return page
 
     if url is not None:

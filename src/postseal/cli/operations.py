@@ -37,7 +37,6 @@ from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
 from postseal.errors import (
     PARTLY_DONE,
-    REPEATED_PAGE,
     TENANT_FENCED,
     AdminError,
     PostsealError,
@@ -479,7 +478,7 @@ class Pager:
             return
         cursor = "before" if is_backward else "after"
         if page.next == getattr(self.request, cursor):
-            fail(REPEATED_PAGE)
+            fail("the service returned an earlier page: check whether a proxy changes the query")
         limit = self.request.limit if self._limit is None else self._limit - len(page.items)
         self.request = msgspec.structs.replace(self.request, limit=limit, **{cursor: page.next})
 

@@ -23,7 +23,7 @@ from postseal.consumer.transport import Transport, log, require_names
 from postseal.device.network.failover import LastResponse
 from postseal.device.network.http import upkeep_pause_s
 from postseal.device.system import call_within
-from postseal.errors import REPEATED_PAGE, Refused, Unavailable, Unreachable, require_type
+from postseal.errors import Refused, Unavailable, Unreachable, require_type
 from postseal.sensitive import hides_locals
 from postseal.threads import run_in_thread
 
@@ -250,18 +250,23 @@ class _Reader:
         is_filtered = self._filters["kind"] or self._filters["device"]
         may_warn = is_filtered and not self._is_at_head  # A long poll would delay the page's warning.
         wait_s = 0 if not self._follow else ACK_INTERVAL_S if expects_ack or may_warn else LONG_POLL_S
+        after = self._fetched.position
         query = {
-            "after": self._fetched.position,
+            "after": after,
             "check": self._fetched.check or None,
             "partition": self._partition,
             "envelope": "true" if self._verifier else None,
             **({"reader": self._reader} if self._reader else self._filters),
         }
         page = self._transport.call(
-            "GET", f"{self._subscription_path}/events", _Page, query=query, limit=PAGE_ITEMS, wait_s=wait_s
+            "GET",
+            f"{self._subscription_path}/events",
+            _Page,
+            query=query,
+            limit=PAGE_ITEMS,
+            wait_s=wait_s,
+            is_earlier_page=lambda page: (page.items[0].position - 1 if page.items else page.next) < after,
         )
-        if (page.items[0].position - 1 if page.items else page.next) < self._fetched.position:
-            raise Unavailable(REPEATED_PAGE)
         if page.warning and not self._has_warned:
             self._has_warned = True
             log.warning("postseal: %s", page.warning)

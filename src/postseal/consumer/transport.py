@@ -7,7 +7,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import cache
@@ -50,6 +50,7 @@ WAIT_STATUSES: Final = (403, 420, 429, 503)  # With `Retry-After`, these are a g
 BODY_DAMAGED: Final = "request damaged in transit"  # Replaces `request_invalid`, because a retry can succeed.
 BODY_FAULTS: Final = (BODY_DAMAGED, Reason.REQUEST_TIMEOUT)
 BODY_ADVICE: Final = f"{RETRIES} look for a slow link, or a proxy that drops request bodies."
+QUERY_ADVICE: Final = f"{RETRIES} check whether a proxy changes the query."
 ADDRESS_REFUSALS: Final = (Reason.UNAUTHENTICATED, Reason.UNSUPPORTED_MEDIA_TYPE, *BODY_FAULTS)
 log: Final = get_logger("postseal.consumer")
 cancellation: Final = ContextVar[threading.Event | None]("cancellation", default=None)
@@ -167,6 +168,7 @@ class Transport:
         work_s: int = 0,
         retries: bool = True,
         if_unknown: str = "",
+        is_earlier_page: Callable[[T], bool] = lambda _: False,
     ) -> T:
         """Send a request, and decode the response. `path` is relative to the project, if there is one.
 
@@ -175,6 +177,7 @@ class Transport:
         A retry waits only for the rest of `wait_s`. `work_s` extends the response's deadline.
         Without `retries`, the request is repeated only after the service's rate limit, which applies before any effect.
         A GET is also repeated after a gateway's rate limit, if the pause fits into `retry_for_s`.
+        A response for which `is_earlier_page` is true counts as lost.
 
         Raises Refused if a retry cannot help or a destination is full.
         Raises Unavailable once the request has failed for `retry_for_s` seconds.
@@ -200,7 +203,8 @@ class Transport:
             try:
                 response = self._client.request(method, target, body, fields, scaled.get("wait", 0) + work_s)
                 if (problem := response.problem) is None:
-                    result = response.read(schema)
+                    if is_earlier_page(result := response.read(schema)):
+                        raise RequestLost("the service returned an earlier page", advice=QUERY_ADVICE)
                     if scaled:
                         self._on_page()
                     return result
@@ -218,9 +222,8 @@ class Transport:
                     doubt = if_unknown
                 if self.closed.is_set() or cancelled.is_set():
                     break
-                level = logging.WARNING
-                if scaled and isinstance(error, RequestLost):
-                    level = self._on_lost(error, time.monotonic() - started_s, poll_s)
+                lost = error if scaled and isinstance(error, RequestLost) else None
+                level = self._on_lost(lost, time.monotonic() - started_s, poll_s) if lost else logging.WARNING
                 advice = _advise(error, {**(query or {}), **scaled})
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 left_s = deadline_s - time.monotonic()
