@@ -184,7 +184,7 @@ FOUND_IN = [HEALTH, NAME, DELIVERY, QUEUE, SETTLEMENT]
 BEHIND = {"tenant", "stream", "sequence", "destination"}
 """From a sequence on, which is another one for the destination at which the page before ended."""
 KEY = ("deliveries_tenant_stream_idempotency_key_key", {"tenant", "stream", "idempotency_key"})
-PULL_STAGE = ("queue_pull", {"tenant", "stream", "stage"})
+TOKEN = {"tenant", "stream", "token"}
 PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("claim push", CLAIM["push"], claim_in("push")),
     ("claim pull", CLAIM["pull"], claim_in("pull")),
@@ -195,8 +195,8 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("renew", RENEW, [QUEUE, QUEUE]),
     ("destinations of a device", pull.DESTINATIONS, [NAME]),
     ("due for waiting devices", waiting.FIND_DUE, [NAME, in_queue("pull"), HEAD]),
-    ("leases of a device", pull.FIND_LEASES, [in_queue("pull"), DESTINATION, PAYLOAD]),
-    ("renew for a device", pull.RENEW_LEASES, [PULL_STAGE, DESTINATION, PAYLOAD, QUEUE, QUEUE]),
+    ("leases of a device", pull.FIND_LEASES, [("queue_by_token", TOKEN | {"due_at"}), DESTINATION, PAYLOAD]),
+    ("renew for a device", pull.RENEW_LEASES, [("queue_by_token", TOKEN), DESTINATION, PAYLOAD, QUEUE, QUEUE]),
     ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [FENCE, DESTINATION, HEALTH] + [in_queue("push"), HEAD]),
     ("lock", LOCK_DESTINATIONS, [NAME, DESTINATION]),
     ("read settled", READ_SETTLED, [NAME, HEALTH]),

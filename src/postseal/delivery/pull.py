@@ -65,13 +65,12 @@ LOCK_NUMBER: LiteralString = HIGHEST_NUMBER + "FOR SHARE"
 LEFT_PROJECTS: LiteralString = """
 SELECT unnest(left_projects) FROM devices WHERE tenant = %(tenant)s AND device = %(device)s
 """
-# The leases with a given token. ORDER BY makes the planner use the index by stage and due time.
+# The leases with a given token. Only a lease has a token. A condition on the stage would let the planner scan them all.
 # A client may use one token for thousands of leases, so only the latest ones are joined.
 _LEASED: LiteralString = """unnest(%(streams)s::bigint[]) AS w (stream)
 CROSS JOIN LATERAL (
     SELECT * FROM queue q
-    WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'pull' AND q.stage = 'leased'
-      AND q.token = %(token)s AND {condition}
+    WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'pull' AND q.token = %(token)s AND {condition}
     ORDER BY q.due_at DESC LIMIT %(limit)s
 ) AS l
 CROSS JOIN LATERAL (

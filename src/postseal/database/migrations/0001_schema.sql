@@ -956,6 +956,8 @@ CREATE TABLE queue (
 ) WITH (fillfactor = 50);
 CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE mode = 'push';
 CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE mode = 'pull';
+-- A device can hold many leases, and can name any token in a claim.
+CREATE INDEX queue_by_token ON queue (tenant, stream, token, due_at) WHERE mode = 'pull' AND token IS NOT NULL;
 ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
 CREATE INDEX queue_expiry ON queue (tenant, expires_at) WHERE expires_at IS NOT NULL;
 GRANT SELECT, INSERT, UPDATE (due_at, attempt_limit, schedule_attempt, expedited), DELETE ON queue TO {prefix}_admin;
