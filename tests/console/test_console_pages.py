@@ -695,6 +695,23 @@ def test_another_projects_backlog_does_not_hide_pending_deliveries(
         assert visitor.get(f"{tenant.base}deliveries?destination={destination}").find('count info">(.*?)<') == shown
 
 
+@pytest.mark.parametrize("query", ["", "state=pending"])
+def test_a_cursor_hides_another_projects_delivery(
+    site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch, query: str
+):
+    """Regression: the cursor had the time, stream and sequence of the last delivery that the page had scanned."""
+    monkeypatch.setattr(deliveries, "MAX_SCANNED", 1)
+    other = new_destination(site.access, tenant=tenant.name, project="zeus")
+    tenant.enqueue("orders", "zeus")
+    token, path = issue(site.access, tenant.name, None, ["apollo"], "operator"), f"{tenant.base}deliveries?{query}"
+    visitor = site.sign_in(token.reveal())
+    [cursor] = visitor.get(path).find(r'rel="next" href="[^"]+before=([^"]+)"')
+    assert f"{other.stream}%3A1" not in cursor
+    assert visitor.walk(path, DELIVERY) == site.sign_in().walk(path, DELIVERY) != []
+    # An operator who could choose a position would find the delivery's time by bisection.
+    assert site.sign_in(token.reveal()).get(f"{path}&before={cursor}").status == 400
+
+
 def test_a_failed_read_has_no_unknown_outcome(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
     visitor = site.sign_in()
     monkeypatch.setattr("postseal.registry.operation.Operator.fetch", None)

@@ -4,11 +4,15 @@ The admin API's list operations visit each destination of a project, and every d
 here scan the deliveries instead, newest first, so their cost does not depend on the size of the fleet.
 """
 
+import hmac
+import struct
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Annotated, Any, Final, Literal, LiteralString
 
 from msgspec import Meta, Struct
+from nacl.exceptions import CryptoError
+from nacl.secret import SecretBox
 
 from postseal.console.rendering import redirect
 from postseal.console.visit import NONE, PAGE_ROWS, Page, Visit
@@ -17,7 +21,7 @@ from postseal.delivery.commands import OneCommand, show_command
 from postseal.delivery.deliveries import DeliveryDetails, TenantDelivery, show_delivery
 from postseal.delivery.intents import Cursor, IntentQuery, list_intents
 from postseal.delivery.store import STATE
-from postseal.errors import AdminError
+from postseal.errors import AdminError, Reason, Refused
 from postseal.feed.events import read_stored
 from postseal.http.responses import Response
 from postseal.registry.fields import EPOCH, Id, Request
@@ -26,18 +30,19 @@ from postseal.wire.envelope import MAX_INTEGER, decode_json
 
 MAX_SCANNED = 2_000
 """Deliveries that one page or one count examines. The count of pending deliveries examines destinations instead."""
-START: Final = f"{MAX_INTEGER}:{MAX_INTEGER}:{MAX_INTEGER}"
+CURSOR: Final = struct.Struct("!3q")
+"""A time in microseconds, a stream and a sequence."""
 
 
 class DeliveryQuery(Request):
-    """A page of deliveries. The cursor is a time in microseconds, a stream and a sequence."""
+    """A page of deliveries."""
 
     state: Literal["pending", "dead", "delivered", "expired", "cancelled", "unsigned"] | None = None
     destination: Id | None = None
     code: Code | None = None
     search: Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=128)] | None = None
     """A delivery's id or its idempotency key."""
-    before: Annotated[str, Meta(pattern=r"^[0-9]{1,16}(:[0-9]{1,16}){2}\Z")] = START
+    before: Annotated[str, Meta(pattern=r"^[0-9a-f]{128}\Z")] | None = None
     after: Cursor | None = None
     """The cursor of unsigned intents, which are listed oldest first."""
 
@@ -54,7 +59,7 @@ class DeliveryRow(Struct):
     attempt: int
     created_at_ms: int
     next_attempt_at_ms: int | None
-    cursor: str
+    cursor: list[int]
     matches: bool | None
     ordinal: int
     stream: int
@@ -77,7 +82,7 @@ FROM (
            CASE WHEN d.disabled_at IS NULL AND q.stage = 'retry' AND isfinite(q.due_at) THEN greatest(q.due_at, (
                SELECT paused_until FROM destination_health h WHERE h.tenant = d.tenant AND h.stream = d.stream
            )) END AS next_attempt_at,
-           concat_ws(':', (extract(epoch FROM w.at) * 1000000)::bigint, w.stream, w.sequence) AS cursor,
+           ARRAY[(extract(epoch FROM w.at) * 1000000)::bigint, w.stream, w.sequence] AS cursor,
            d.project = %(project)s
            AND (%(state)s::text IS NULL OR replace({state}, 'delivering', 'pending') = %(state)s)
            AND (%(code)s::text IS NULL OR coalesce(s.code, q.code) = %(code)s)
@@ -126,22 +131,47 @@ def _scan(query: DeliveryQuery) -> LiteralString:
     return f"{rows} AND {_OF_DESTINATION} AND sequence < %(sequence)s ORDER BY 2 DESC"
 
 
+def _derive_key(visit: Visit, purpose: bytes) -> bytes:
+    """Return a key for cursors. A page can end at another project's delivery, so its cursor is encrypted.
+
+    A session without all projects has an encrypted credential, whose random bytes its operator never sees.
+    """
+    return hmac.digest(visit.grant.encrypted_credential or b"", purpose, "sha256")
+
+
+def _encrypt_cursor(visit: Visit, row: DeliveryRow) -> str:
+    plain = CURSOR.pack(*row.cursor)
+    nonce = _derive_key(visit, plain)[: SecretBox.NONCE_SIZE]  # A random nonce would change the page at each refresh.
+    return SecretBox(_derive_key(visit, b"cursor")).encrypt(plain, nonce).hex()
+
+
+def _decrypt_cursor(visit: Visit, cursor: str | None) -> tuple[datetime, int, int]:
+    try:
+        microseconds = stream = sequence = MAX_INTEGER
+        if cursor:
+            plain = SecretBox(_derive_key(visit, b"cursor")).decrypt(bytes.fromhex(cursor))
+            microseconds, stream, sequence = CURSOR.unpack(plain)
+        return EPOCH + timedelta(microseconds=microseconds), stream, sequence
+    except CryptoError, OverflowError:
+        raise Refused(Reason.REQUEST_INVALID, "the link belongs to another session: open the first page") from None
+
+
 async def search(visit: Visit, query: DeliveryQuery, limit: int) -> tuple[list[DeliveryRow], str | None]:
     """Return matching deliveries and the cursor of the next page. Even an empty page can have a next page."""
-    microseconds, stream, sequence = map(int, query.before.split(":"))
+    at, stream, sequence = _decrypt_cursor(visit, query.before)
     rows = await visit.fetch(
         DeliveryRow,
         _PAGE.format(scan=_scan(query), state=STATE, same_stream=_SAME_STREAM, same_delivery=_SAME_DELIVERY),
         query,
         code=query.code and query.code.value,
-        at=EPOCH + timedelta(microseconds=microseconds),
+        at=at,
         stream=stream,
         sequence=sequence,
         max_scanned=MAX_SCANNED,
         limit=limit,
     )
     has_more = rows and (len(rows) == limit or rows[-1].ordinal == MAX_SCANNED)
-    return [row for row in rows if row.matches], rows[-1].cursor if has_more else None
+    return [row for row in rows if row.matches], _encrypt_cursor(visit, rows[-1]) if has_more else None
 
 
 class Group(Struct):
