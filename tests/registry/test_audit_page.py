@@ -81,6 +81,16 @@ async def test_a_scan_ends_a_day_before_since(operator: Operator, monkeypatch: p
     assert [page.next is None for page in pages] == [False, True]
 
 
+async def test_the_end_of_a_scan_does_not_reveal_the_exact_time_of_another_projects_event(
+    operator: Operator, ids: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "MAX_SCANNED", 1)
+    operator.projects = frozenset({"apollo"})
+    end_ms = milliseconds(BASE + timedelta(days=1, hours=5))
+    for since_ms in (end_ms, end_ms + 1):
+        assert (await list_events(operator, EventQuery(before=ids[6], since_ms=since_ms))).next == ids[5]
+
+
 @pytest.mark.usefixtures("ids")
 async def test_a_search_finds_a_correlation_id(operator: Operator) -> None:
     event = (await list_events(operator, EventQuery())).items[2]

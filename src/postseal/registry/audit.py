@@ -20,6 +20,7 @@ MAX_SCANNED = 10_000
 """The number of events that one request examines."""
 MAX_DISORDER_MS = 86_400_000
 """A backward scan ends at a page that is entirely this much older than `since`. The clock may have been set back."""
+HOUR_MS = 3_600_000
 MAX_BIGINT = 2**63 - 1
 OUTCOMES = (*Outcome, "refused", "done")
 
@@ -192,5 +193,6 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
     events = [Event(*structs.astuple(row)[: len(Event.__struct_fields__)]) for row in rows if row.matches]
     has_more = rows and (len(rows) == limit or rows[-1].ordinal == MAX_SCANNED)
     if has_more and not is_forward and request.since_ms is not None:
-        has_more = rows[-1].newest_at_ms >= request.since_ms - MAX_DISORDER_MS
+        # With an exact comparison, a bisection of `since` would find the time of another project's event.
+        has_more = rows[-1].newest_at_ms // HOUR_MS >= (request.since_ms - MAX_DISORDER_MS) // HOUR_MS
     return EventPage(events if is_forward else events[::-1], rows[-1].id if has_more else None)
