@@ -70,6 +70,17 @@ def test_a_service_url_is_not_mistaken_for_the_webhook(on_database: Cli, access:
     assert "maxPending   7" in on_database(*change, "--max-pending", 7, "--webhook-url", url).text
 
 
+@pytest.mark.parametrize("line", ["webhook create acme apollo lake", "destination create acme apollo lake --mode push"])
+def test_the_configured_service_url_is_not_taken_for_a_receiver(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, line: str
+):
+    new_destination(access)
+    monkeypatch.setenv("POSTSEAL_URL", "https://service.example")
+    assert "--service-url for the service" in on_database(*line.split(), "--url", "https://service.example/").err
+    assert "service.example" not in on_database(line.partition(" ")[0], "list", "acme", "apollo").text
+    assert on_database(*line.split(), "--url", "https://service.example/hook").text
+
+
 def test_the_credential_is_not_sent_to_a_receiver_under_test(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", "secret")
     ran = cli("destination", "test", "acme", "apollo", "orders", "--url", "http://127.0.0.1:1/hook")

@@ -371,7 +371,10 @@ def _request(usage: Usage, given: dict[str, Any]) -> Request:
 
 def _assign_url(usage: Usage, given: dict[str, Any], service: str | None, url: str) -> tuple[str | None, str]:
     """Return the URLs of the service and the webhook. `--url` is accepted only if it can mean just one of them."""
+    advice = "use --webhook-url for the receiver, or --service-url for the service"
     if "url" not in given:
+        if url and url.rstrip("/") == os.environ.get("POSTSEAL_URL", "").rstrip("/"):
+            raise UsageError(f"--url equals POSTSEAL_URL: {advice}")
         if service is not None or usage.operation.fields["url"].is_required:
             return service, url
         try:
@@ -380,7 +383,7 @@ def _assign_url(usage: Usage, given: dict[str, Any], service: str | None, url: s
             return None, url
     elif service is None:
         return url, given["url"]
-    raise UsageError("--url is ambiguous here: use --webhook-url for the receiver, or --service-url for the service")
+    raise UsageError(f"--url is ambiguous here: {advice}")
 
 
 @contextmanager
