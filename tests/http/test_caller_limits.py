@@ -241,6 +241,17 @@ def test_a_small_event_costs_its_time_only_if_its_schema_can_be_slow(
     assert [publisher.site.ask(message).status for message in messages] == [201, status]
 
 
+def test_a_large_event_costs_its_time_even_if_its_schema_is_fast(
+    publisher: Publisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    device = enrol(publisher.site.access, tenant=publisher.tenant)
+    data, clock = {"kind": add_kind(publisher, 500), "steps": [True] * 500}, Mock(return_value=0)
+    messages = [post(device.token.reveal(), device.envelope(sequence, data=data)) for sequence in (1, 2)]
+    monkeypatch.setattr(time, "thread_time", clock)
+    monkeypatch.setattr("postseal.ingest.receive.validate_event", lambda *_: clock.configure_mock(return_value=10))
+    assert [publisher.site.ask(message).status for message in messages] == [201, 429]
+
+
 @pytest.mark.parametrize("path", ["events", "streams/pump/envelopes"])
 @pytest.mark.parametrize(("tokens", "status"), [(-50, 429), (-5, 200)])
 def test_a_queued_read_is_refused_once_its_caller_is_deep_in_debt(

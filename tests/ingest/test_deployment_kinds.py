@@ -111,7 +111,8 @@ def test_a_slow_schema_in_a_file_causes_a_warning(tmp_path: Path):
     numbers = {"type": "array", "maxItems": 15, "uniqueItems": True, "items": {"type": "number"}}
     with capture_logs() as logged:
         kinds_of(kinds_dir(tmp_path, SCHEMA))
-        assert kinds_of(kinds_dir(tmp_path, SCHEMA | {"properties": SCHEMA["properties"] | {"note": numbers}}))
+        kinds = kinds_of(kinds_dir(tmp_path, SCHEMA | {"properties": SCHEMA["properties"] | {"note": numbers}}))
+    assert not kinds["acme.note"].is_fast
     assert [(line["event"], line["kind"]) for line in logged] == [("kind_too_slow", "acme.note")]
 
 

@@ -237,4 +237,4 @@ def test_a_pattern_is_measured_once_for_all_references_and_only_if_it_is_short(m
         check("a" * 40_000)
     assert measure.call_count == 0
     check("^" + "a" * 250)
-    assert measure.call_count == 3  # For the time limit, for the memory limit, and for `is_fast`.
+    assert measure.call_count == 2  # For the time limit and for the memory limit.

@@ -144,7 +144,8 @@ def check_tenant_schema(raw: bytes) -> str:
                 raise SchemaError(
                     (), "the schema needs too much memory: use less nesting, or fewer members or patterns"
                 )
-            return compile_kind(name, schema).name
+            _compile_validator(schema)
+            return name
         case {"properties": {"kind": _}}:
             raise SchemaError(("properties", "kind"), 'must be a name with a dot, such as {"const": "acme.reading"}')
         case _:
@@ -369,16 +370,21 @@ def _validate(definition: str, schema: Any, path: _Pointer) -> None:
         raise SchemaError(path, "nested too deep") from None
 
 
-def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
-    """Compile a schema that has been checked. Raises SchemaError for an invalid pattern."""
+def _compile_validator(schema: dict[str, Any]) -> Draft202012Validator:
+    """Raise SchemaError for an invalid pattern."""
     # All references are local, so `$id` is not needed. RegexOptions selects an engine that runs in linear time.
     anonymous = {keyword: value for keyword, value in schema.items() if keyword != "$id"}
     options = RegexOptions(dfa_size_limit=REGEX_CACHE_BYTES)
     own: dict[str, Any] = {"range": _Range, "among": _Among}
     try:
-        validator = Draft202012Validator(_fail_early(anonymous), pattern_options=options, keywords=own, offline=True)
+        return Draft202012Validator(_fail_early(anonymous), pattern_options=options, keywords=own, offline=True)
     except ValidationError as error:
         raise SchemaError(tuple(_original_path(error.instance_path)), "the pattern is invalid or too large") from None
+
+
+def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
+    """Compile a schema that has been checked. Raises SchemaError for an invalid pattern."""
+    validator = _compile_validator(schema)
 
     def fault(data: object) -> str | None:
         try:
