@@ -333,8 +333,10 @@ async def test_device_uses_http_if_the_server_behind_the_broker_cannot_commit(
     line = '{"type":"/problems/unavailable","reason":"unavailable","retryable":true}'
     reply = SimpleNamespace(status=200, headers={"Content-Type": "application/x-ndjson"}, body=line)
     monkeypatch.setattr(device_nats.NatsClient, "_publish", publish := AsyncMock(return_value=reply))
-    send(device, 1)
-    assert (device.sync(retry_for_s=0).acknowledged, publish.call_count) == (1, 1)
+    for _ in range(2):  # Regression: each batch waited for that server again, and the status showed no reason.
+        send(device, 1)
+        assert (device.sync(retry_for_s=0).acknowledged, publish.call_count) == (1, 1)
+    assert [each.code for each in device.status().conditions] == ["nats_failed"]
 
 
 @pytest.mark.parametrize("has_key", [True, False])

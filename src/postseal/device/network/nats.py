@@ -34,7 +34,12 @@ LONGEST_FALLBACK_S: Final = 900.0
 POLL_S: Final = 0.1
 # Any other publisher can use up the broker's peer limit. All cells have the same key, so the reply may come from a cell
 # that the tenant has left or never used.
-RETRIED_OVER_HTTP: Final = (Reason.PEER_RATE_LIMITED, Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
+RETRIED_OVER_HTTP: Final = (Reason.PEER_RATE_LIMITED, Reason.UNAUTHENTICATED)
+UNAVAILABLE: Final = b'"reason":"unavailable"'  # In a problem document, or on a line of a batch's verdicts.
+
+
+class _NotStored(Exception):
+    """The service process that took the batch from NATS could not store it."""
 
 
 @dataclass(slots=True)
@@ -112,6 +117,11 @@ class NatsClient(HttpClient):
                 self._fallback.conditions.clear(TRANSPORT, "the NATS broker accepts the connection again")
             except LoginRefused:  # The fallback would be a second failed login.
                 raise
+            except _NotStored:
+                response = super()._exchange(method, url, path, body, headers, wait_s)
+                if not (response.problem or UNAVAILABLE in response.body):  # Otherwise HTTP fails too.
+                    self._fallback.on_failure("a service process could not store a batch: check each one's /readyz")
+                return response
             except Exception as error:  # noqa: BLE001 - HTTP does not depend on the broker
                 if self.connection.aborted.is_set():
                     raise Unreachable("the request was aborted") from None
@@ -140,8 +150,9 @@ class NatsClient(HttpClient):
         for name, value in reply.headers.items():
             headers[name] = value
         response = self._parse(reply.status, headers, reply.body.encode())
-        is_uncommitted = b'"reason":"unavailable"' in response.body  # A batch reports this on its lines.
-        if is_uncommitted or response.reason in RETRIED_OVER_HTTP:
+        if UNAVAILABLE in response.body:
+            raise _NotStored
+        if response.reason in RETRIED_OVER_HTTP:
             return None
         if reply.instance != self._instance:  # Only the service at the device's URL may acknowledge an event.
             raise Unreachable("the service's database has restarted, or a copy of the service uses its NATS account")
