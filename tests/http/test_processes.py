@@ -350,7 +350,13 @@ def test_a_child_that_ends_before_it_gets_its_settings_is_a_failed_start() -> No
     assert ran.stderr.endswith("A server process failed to start. See the errors above.\n")
 
 
-@pytest.mark.parametrize("setup", ["import postseal.device", "from postseal import logs; logs.configure('info')"])
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "from postseal.device import client; client.load_lazy_modules()",
+        "from postseal import logs, process; logs.configure('info'); process.allow_open_files(1)",
+    ],
+)
 def test_a_traceback_is_logged_without_a_free_descriptor(setup: str) -> None:
     """Regression: Python 3.15 imports a module for the first traceback, so the message was lost."""
     program = f"""

@@ -5,6 +5,7 @@ import math
 import os
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
@@ -275,6 +276,8 @@ class Device:
         """
         _require_handlers(handler)
         require_seconds(wait_s=wait_s)
+        with suppress(OSError):  # The claim reports a lack of descriptors.
+            load_lazy_modules()
         report, stop, upload = ReceiveReport(), Latch(), partial(self._upload_briefly, Latch())
         # The results of earlier calls are uploaded during the claim, because a time limit may end every call there.
         earlier, wait_s = self._find_unsent(), math.ceil(min(max(wait_s, 0), MAX_WAIT_S))
@@ -415,7 +418,7 @@ class Device:
         if self._local_class is not threading.local:  # A wait for an earlier lock would stop all greenlets.
             raise DeviceError("this Device was opened before gevent or eventlet patched Python", "Open it afterwards.")
         try:
-            load_lazy_modules()  # A child that is forked during a thread's import deadlocks on it.
+            load_lazy_modules()
         except OSError as error:
             raise file_error(self._home.root, "read", error) from None
         return background.ConnectedBlock(partial(self._connect, handler))
@@ -501,8 +504,6 @@ class Device:
 
 def _start_upload(upload: Callable[[], None]) -> threading.Thread | None:
     """Return None if no thread can start. The claim needs a thread too, and reports the error."""
-    with suppress(OSError):  # The sync reports it.
-        load_lazy_modules()  # A child that a handler forks during a thread's import deadlocks on it.
     with suppress(Unreachable):
         return start_timer(0, copy_context().run, upload)  # The context holds the current span.
     return None
@@ -516,7 +517,11 @@ def _require_handlers(handler: Handlers) -> None:
 
 
 def load_lazy_modules() -> None:
-    """Import the modules that a device would otherwise import on first use. Raises OSError."""
+    """Import the modules that a device would otherwise import on first use. Raises OSError.
+
+    Later, no descriptor may be free. A child that is forked during another thread's import also deadlocks on it.
+    """
     read_version()
+    traceback.format_exception(Exception())
     for encoding in ("ascii", "idna", "punycode", "utf-8-sig"):
         codecs.lookup(encoding)

@@ -2,7 +2,6 @@
 
 import logging
 import threading
-import traceback
 from collections.abc import Collection, Generator
 from contextlib import suppress
 from functools import partial
@@ -15,8 +14,6 @@ MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper recor
 BUSY_HANDLER_S: Final = 0.1
 STUCK_HANDLER_S: Final = 5.0
 MAX_SHOWN_PROJECTS: Final = 10
-
-traceback.format_exception(Exception())  # The first call imports a module. Later, no descriptor may be free.
 
 
 def name_projects(projects: Collection[str]) -> str:
