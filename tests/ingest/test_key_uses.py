@@ -115,6 +115,19 @@ async def test_use_is_recorded_with_the_next_group_after_a_failed_commit(
     assert set(uses(access)) == {(device.stream, device.keyid)}
 
 
+async def test_use_is_recorded_again_after_a_failover(access: Access, service: Service, device: Device) -> None:
+    """Regression: the key could be removed, although it had signed retained payloads."""
+    await send(service, device, 1)
+    with as_owner(access) as owner:
+        owner.execute("DELETE FROM key_uses")
+        owner.execute(
+            "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND usename = 'postseal_ingest'"
+        )
+    assert await send(service, device, 2) == [Outcome.ACCEPTED]
+    assert set(uses(access)) == {(device.stream, device.keyid)}
+
+
 async def test_longer_retention_is_recorded_immediately(access: Access, service: Service, device: Device) -> None:
     """A longer retention extends how long the key is kept. A shorter one does not reduce it."""
     await send(service, device, 1)

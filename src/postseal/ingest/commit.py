@@ -256,6 +256,10 @@ def _fail(group: list[_Submission], error: Unavailable) -> None:
             submission.verdicts.set_exception(error)
 
 
+def _new_key_uses() -> Cache[tuple[StreamKey, str], int]:
+    return Cache(entries=KEY_USE_CACHE_ENTRIES, ttl_s=KEY_USE_INTERVAL_S, clock=boot_time)
+
+
 class CommitConnection:
     """Commits one group at a time on a dedicated connection, and reconnects when necessary.
 
@@ -276,9 +280,7 @@ class CommitConnection:
         self._default_retention_s = default_retention_s
         self._metrics = metrics
         self._on_commit = on_commit
-        self._key_uses = Cache[tuple[StreamKey, str], int](
-            entries=KEY_USE_CACHE_ENTRIES, ttl_s=KEY_USE_INTERVAL_S, clock=boot_time
-        )
+        self._key_uses = _new_key_uses()
         self._failures = Failures()
         self.faults = 0
         self._log_throttle = Throttle()
@@ -298,6 +300,7 @@ class CommitConnection:
             await self._disconnect()
         if self._connection is None:
             self._connection = await self._connect()
+            self._key_uses = _new_key_uses()  # A failover may have lost the uses that were recorded earlier.
         return self._connection
 
     async def aclose(self) -> None:
