@@ -6,7 +6,7 @@ same as for a push worker, so a delivery that the device does not settle is retr
 
 import random
 import time
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from functools import partial
@@ -178,7 +178,7 @@ class ClaimRepeated(Refused):
 
 
 class _HasLeft(Exception):
-    """Rolls back a claim in projects that the device has left. The device's old credential still names them."""
+    """Rolls back a claim in projects that the device has left, or whose cached stream is no longer the device's."""
 
     def __init__(self, projects: set[str]) -> None:
         self.projects = projects
@@ -372,21 +372,20 @@ class PullQueue:
         caller: Caller,
         skip: set[str],
         deadline_s: float,
-        lease: Callable[[Sequence[int]], Awaitable[tuple[Claimed, dict[UUID, bool]]]],
+        lease: Callable[[Mapping[int, str]], Awaitable[tuple[Claimed, dict[UUID, bool]]]],
     ) -> list[Lease]:
         """Lease due deliveries. Repeat while only finished ones are found, since they hide live ones."""
         deadline_s = max(deadline_s, self._clock() + CLEANUP_S)
         destinations = await self.find_destinations(caller)
-        streams = [stream for project, stream in destinations.streams.items() if project not in skip]
+        streams = [(stream, project) for project, stream in destinations.streams.items() if project not in skip]
         if not streams:
             return []
         first = _random.randrange(len(streams))  # A random start keeps one project from starving the others.
+        projects = dict(streams[first:] + streams[:first])
         while True:
             try:
-                claimed, answered = await lease(streams[first:] + streams[:first])
+                claimed, answered = await lease(projects)
             except _HasLeft as error:
-                if error.projects.issubset(skip):  # The cached stream ids are from before a restore.
-                    return []
                 skip |= error.projects  # The later queries of this claim skip them too.
                 return await self._claim(caller, skip, deadline_s, lease)
             self._reports.add_ended(caller.tenant, claimed)
@@ -396,17 +395,17 @@ class PullQueue:
             leases = [lease for lease in claimed.leases if lease.delivery not in answered]
             is_over = self.waiting.waiters.has_ended or self._clock() >= deadline_s
             if leases or not (claimed.ended or answered) or is_over:
-                # The stream ids are cached, and a restore can give them to another device.
-                return [lease for lease in leases if lease.destination == caller.device]
-            expire = partial(pending.expire_heads, tenant=caller.tenant, streams=streams)
+                return leases
+            expire = partial(pending.expire_heads, tenant=caller.tenant, streams=list(projects))
             if count := await self._database.transact(expire, tenant=caller.tenant):
                 self._reports.add("expired", caller.tenant, count=count)
 
     async def _claim_once(
-        self, number: ClaimNumber, streams: Sequence[int], limit: int, max_bytes: int, token: UUID | None
+        self, number: ClaimNumber, streams: Mapping[int, str], limit: int, max_bytes: int, token: UUID | None
     ) -> tuple[Claimed, dict[UUID, bool]]:
         """Split `limit` between first attempts and retries, then give the unused part to either.
 
+        `streams` has the project of each stream.
         Also returns the result of `find_answered`. After a restore, even a first attempt can have a result.
         """
         tenant = number.tenant
@@ -432,8 +431,10 @@ class PullQueue:
                 if row and row[0] > number.number:
                     raise ClaimRepeated(row[0])
                 left = {project async for [project] in await connection.execute(LEFT_PROJECTS, asdict(number))}
-                if left := left & {each.project for each in claimed.leases if each.destination == number.device}:
-                    raise _HasLeft(left)
+                # The stream ids are cached, and a restore or a failover can give them to another destination.
+                own = {(stream, project, number.device) for stream, project in streams.items() if project not in left}
+                if refused := {(each.stream, each.project, each.destination) for each in claimed.leases} - own:
+                    raise _HasLeft({streams[stream] for stream, _, _ in refused})
             return claimed, await find_answered(connection, claimed.leases)
 
         return await self._database.transact(lease, tenant=tenant)

@@ -41,6 +41,11 @@ def caller(destination: Destination, *projects: str) -> Caller:
     return Caller(destination.tenant, "owner-1", destination.name, Role.DEVICE, "credential", scope)
 
 
+async def claim_as(pulling: PullQueue, device: Caller, wait_s: float = 0.0) -> list[Lease]:
+    """Claim for any device. NUMBER belongs to device-01."""
+    return await pulling.claim(device, ClaimNumber(device.tenant, device.device, "keyid", 1), wait_s=wait_s)
+
+
 def pull_destination(access: Access, name: str = "device-01", **options: Any) -> Destination:
     """A device's destination."""
     return make_destination(access, name, mode="pull", **options)
@@ -96,7 +101,7 @@ async def test_a_claim_locks_the_health_of_its_destinations_in_order(
     with as_owner(access) as owner, owner.transaction():
         lock = "SELECT FROM destination_health WHERE stream = %s FOR UPDATE NOWAIT"
         owner.execute(lock, [first.stream])
-        streams = [first.stream, second.stream]
+        streams = {each.stream: each.project for each in (first, second)}
         claiming = asyncio.create_task(pulling_on(database)._claim_once(NUMBER, streams, 1, 10**6, None))
         await until_async(lambda: claiming.done() or waits_for_lock(access))
         owner.execute(lock, [second.stream])
@@ -214,7 +219,7 @@ async def test_claims_are_rate_limited_per_device(access: Access, database: Data
         await pulling.claim(caller(destination), NUMBER, wait_s=5)
     assert limited.value.reason is Reason.SYNC_RATE_LIMITED
     assert limited.value.quota.retry_after_s > 100
-    assert len(await pulling.claim(caller(other), NUMBER)) == 1
+    assert len(await claim_as(pulling, caller(other))) == 1
     assert stages(access, destination) == {"leased": 100, "fresh": 50}
 
 
@@ -291,7 +296,7 @@ async def test_waiting_claims_share_their_queries(access: Access, database: Data
     sql(access, "UPDATE destinations SET unordered = false")
     pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
     monkeypatch.setattr(pulling, "_claim_once", claims := AsyncMock(wraps=pulling._claim_once))
-    waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in destinations]
+    waiting = [asyncio.create_task(claim_as(pulling, caller(each), wait_s=60)) for each in destinations]
     await until_async(lambda: polls.call_count > 30 and claims.call_count >= len(destinations))
     assert claims.call_count == len(destinations)
     fill(access, destinations[4], 1)
@@ -360,7 +365,7 @@ async def test_a_poll_wakes_few_claims_at_once_and_the_latest_command_first(
         await may_end.wait()
         return ["lease"]
 
-    waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in fleet]
+    waiting = [asyncio.create_task(claim_as(pulling, caller(each), wait_s=60)) for each in fleet]
     await until_async(lambda: pulling.waiting.count == len(fleet))
     await until_async(lambda: all(each.idle.is_set() for each in pulling.waiting._claims["acme"].values()))
     monkeypatch.setattr(pulling, "_claim", claim_slowly)
@@ -379,7 +384,7 @@ async def test_enqueues_wake_few_claims_at_once_and_leave_the_rest_to_the_poll(
     monkeypatch.setattr("postseal.delivery.waiting.MAX_WOKEN_BY_ENQUEUES", 2)
     monkeypatch.setattr("postseal.delivery.waiting.POLL_INTERVAL_S", LONG_S)
     fleet, pulling = [pull_destination(access, f"device-{number}") for number in range(3)], pulling_on(database)
-    waiting = [asyncio.create_task(pulling.claim(caller(each), NUMBER, wait_s=60)) for each in fleet]
+    waiting = [asyncio.create_task(claim_as(pulling, caller(each), wait_s=60)) for each in fleet]
     await until_async(lambda: pulling.waiting.count == len(fleet))
     claims = list(pulling.waiting._claims["acme"].values())
     await until_async(lambda: all(each.idle.is_set() for each in claims))
@@ -408,7 +413,7 @@ async def test_a_device_with_many_projects_does_not_enlarge_the_poll(
     monkeypatch.setattr("postseal.delivery.waiting.MAX_POLLED", 3)
     large, small = caller(pull_destination(access, "large"), *"abcde"), pull_destination(access)
     pulling, polls = pulling_on(database), spy_on_polls(monkeypatch)
-    waiting = [asyncio.create_task(pulling.claim(each, NUMBER, wait_s=60)) for each in (large, caller(small))]
+    waiting = [asyncio.create_task(claim_as(pulling, each, wait_s=60)) for each in (large, caller(small))]
     await until_async(lambda: polls.call_count > 30)
     fill(access, small, 1)
     assert len(await asyncio.wait_for(waiting[1], 40)) == 1
@@ -566,10 +571,14 @@ async def test_polling_many_projects_takes_one_statement(
     assert len(asked) <= 1 + 2 * 4
 
 
-async def test_a_cached_stream_id_that_now_belongs_to_another_device_yields_nothing(access: Access, database: Database):
-    """After a restore, stream ids are assigned again."""
-    destination, pulling = pull_destination(access), pulling_on(database)
-    fill(access, destination, 1)
+@pytest.mark.parametrize("change", ["destination = 'device-02'", "project = 'zeus'"])
+async def test_a_cached_stream_id_that_now_belongs_to_another_destination_leases_nothing(
+    access: Access, database: Database, change: str
+):
+    """After a restore or a failover, stream ids are assigned again."""
+    destination, pulling = pull_destination(access, queued=1), pulling_on(database)
     await pulling.find_destinations(caller(destination))
-    sql(access, "UPDATE destinations SET destination = 'device-02'")
+    sql(access, "INSERT INTO projects VALUES ('acme', 'zeus')")
+    sql(access, f"UPDATE destinations SET {change}")  # noqa: S608 - a constant
     assert await pulling.claim(caller(destination), NUMBER) == []
+    assert stages(access) == {"fresh": 1}
