@@ -315,6 +315,24 @@ def test_a_read_from_the_cursor_notices_a_failover_after_it_has_read_the_cursor(
     assert summarise(project.get("subscriptions/billing/events").document) == ["1:a1", "2:a2", "3:b1"]
 
 
+@pytest.mark.parametrize("place", [{"name": "c"}, {"name": "a", "project": "zeus"}])
+def test_a_read_returns_no_event_of_a_stream_that_takes_an_id_after_a_failover(
+    project: Project, monkeypatch: pytest.MonkeyPatch, place: dict[str, Any]
+):
+    """Regression: the ranges came from the old primary, and the page had the data of another project or device."""
+    project.send(project.a, 1)
+    foreign = json.dumps(replace(project.a, **place).payload(1)).encode()
+    load_events = FeedReader._load_events
+
+    async def load_after_failover(reader: FeedReader, wanted: list[Any]) -> Any:
+        with as_owner(project.site.access) as owner:
+            owner.execute("UPDATE payloads SET payload = %s WHERE stream = %s", [foreign, project.a.stream])
+        return await load_events(reader, wanted)
+
+    monkeypatch.setattr(FeedReader, "_load_events", load_after_failover)
+    assert project.get("events").status == 503
+
+
 def test_a_claim_or_a_seek_fences_the_reader_of_a_partition(project: Project):
     project.send(project.a, 1, 2)
     project.call(partitions=2)

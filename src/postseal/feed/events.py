@@ -183,7 +183,13 @@ async def read_stored(
     return list(map(StoredEvent._make, await (await connection.execute(READ_EVENTS, values)).fetchall()))
 
 
+class _Route(Struct):
+    project: str
+    producer: str
+
+
 class _Payload(Struct, rename="camel"):
+    route: _Route
     issued_at_ms: int
     data: Raw
 
@@ -287,16 +293,17 @@ class FeedReader:
             event_id, identity, accepted_at_ms, keyid, payload, signature, traceparent = row
             if item.type == "closed":
                 continue
-            if identity is None:  # The ranges were read in an earlier transaction, possibly on another server.
+            decoded = None if identity is None or payload is None else _PAYLOAD.decode(payload)
+            # The ranges were read in an earlier transaction. A failover can lose an event, and reuse its stream's id.
+            if identity is None or (decoded and decoded.route != _Route(self._feed.project, item.device or "")):
                 raise Unavailable(
                     f"the event at position {item.position} vanished during the read, as in a failover: "
                     "retry, and run `postseal verify` if this persists"
                 )
             item.event_id, item.event_identity, item.accepted_at_ms = event_id, identity.hex(), accepted_at_ms
-            if payload is None:
+            if payload is None or decoded is None:
                 item.type = "expired"
                 continue
-            decoded = _PAYLOAD.decode(payload)
             item.issued_at_ms, item.kind, item.data = (
                 decoded.issued_at_ms,
                 _DATA.decode(decoded.data).kind,
