@@ -460,8 +460,10 @@ class Worker:
     async def _start_pushes(self, batch: _Batch) -> None:
         permits = Counter(push.lease.stream for push in batch.unsettled)
         try:
-            resumes = {push.lease.stream: push.lease.resumes for push in batch.unsettled}
-            targets = await self._targets.get(batch.tenant, resumes)
+            # The version includes the name, because a failover can give a stream id to another destination.
+            leases = (push.lease for push in batch.unsettled)
+            versions = {lease.stream: f"{lease.destination_path} {lease.resumes}" for lease in leases}
+            targets = await self._targets.get(batch.tenant, versions)
             with paused(batch.timeout):
                 await self._sign(batch, targets)
         except Unavailable:

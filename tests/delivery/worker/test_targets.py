@@ -13,7 +13,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import destinations
 from postseal.delivery.destination_secrets import TARGET_TTL_S, Target, Targets, load_key_at_start
-from postseal.delivery.push.secrets import DeploymentKey, for_receiver
+from postseal.delivery.push.secrets import DeploymentKey, Scheme, for_receiver, make_secret
 from postseal.errors import Unavailable
 from postseal.private_files import write_private
 from postseal.registry.operation import Operator
@@ -65,6 +65,20 @@ async def test_a_secret_encrypted_with_a_lost_key_is_skipped(access: Access):
     assert (await target_of(destination)).secrets == [SHARED]
     sql(access, "DELETE FROM destination_secrets WHERE sign_until IS NULL")
     assert (await target_of(destination)).fault is Code.SECRET_UNUSABLE
+
+
+async def test_a_destination_that_takes_a_stream_id_after_a_failover_gets_its_own_secret(
+    access: Access, database: Database
+):
+    lost, own, sender, clock = make_destination(access, queued=1), make_secret(Scheme.V1), at_once(), StillClock()
+    worker = batch_worker(database, sender, clock=clock)
+    await run_batch(worker)
+    sql(access, "UPDATE destinations SET destination = 'other'")
+    sql(access, "UPDATE destination_secrets SET encrypted = %s", [KEY.encrypt(lost.tenant, lost.stream, own)])
+    fill(access, lost, 1)
+    clock.now_s += TARGET_TTL_S / 2
+    await run_batch(worker)
+    assert [request.secrets for request in sender.begun] == [[SHARED], [own]]
 
 
 async def test_a_restored_key_file_needs_no_restart(access: Access, tmp_path: Path):
