@@ -517,7 +517,7 @@ def read_manifest(archive: Path) -> Manifest:
             )
         return msgspec.json.decode(contents.manifest, type=Manifest)
     except FileNotFoundError, NotADirectoryError:
-        advice = "Name the folder that postseal wrote."
+        advice = "Name the folder that postseal wrote, or restore that folder from a copy."
         raise ArchiveError(f"{archive} is not a complete archive: it has no {MANIFEST}. {advice}") from None
     except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise ArchiveError(f"{path} cannot be read: it is truncated, edited, or from another release.") from None
