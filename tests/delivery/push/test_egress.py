@@ -87,8 +87,11 @@ async def test_a_refusal_inside_a_tunnel_is_our_fault_if_squid_denies_access(
     [
         ("ERR_DNS_FAIL 0", "name servers"),
         ("ERR_CANNOT_FORWARD 0", "name servers"),
+        ("ERR_READ_ERROR 0", "name servers"),
         ("ERR_SOCKET_FAILURE 24", "proxy's log"),
+        ("ERR_SECURE_CONNECT_FAIL 71", "certificate"),
         ("ERR_CONNECT_FAIL 101", "no route"),
+        ("ERR_READ_ERROR 104", ""),
         ("ERR_CONNECT_FAIL 111", ""),
         ("ERR_ZERO_SIZE_OBJECT 0", ""),
     ],

@@ -252,7 +252,7 @@ class Resolver:
         )
 
     def close(self) -> None:
-        """Shut the threads down without waiting for hanging lookups."""
+        """Shut the threads down. A hanging lookup does not delay this call, but it delays the process's exit."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _vet(self, addresses: Sequence[str]) -> _Vetted:
