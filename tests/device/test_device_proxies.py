@@ -22,6 +22,7 @@ from postseal.device.network.connection import LoginRefused, _proxy_for
 from postseal.device.network.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
 from postseal.sensitive import mask_secrets
+from until import WAIT_LIMIT_S
 
 
 @pytest.mark.parametrize("proxy", [True, False])
@@ -66,6 +67,29 @@ def test_slow_proxy_or_tls_handshake_times_out(monkeypatch: pytest.MonkeyPatch, 
             monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{port}")
         with closing(client_of(port, "https")) as client, pytest.raises(Unreachable):
             client.get("/")
+
+
+def test_a_proxy_gets_more_time_after_a_tunnel_has_timed_out(
+    two_addresses: SSLContext, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the device always gave up before the proxy had tried the service's second address."""
+    monkeypatch.setattr("postseal.device.network.connection.HANDSHAKE_TIMEOUT_S", 0.15)
+    monkeypatch.setenv("no_proxy", "other.example")
+
+    def script(connection: socket.socket) -> None:
+        read_request(connection)
+        if select.select([connection], [], [], 1.0)[0]:  # The device has given up.
+            return
+        monkeypatch.setattr("postseal.device.network.connection.HANDSHAKE_TIMEOUT_S", WAIT_LIMIT_S)
+        connection.sendall(b"HTTP/1.1 200 Connected\r\n\r\n")
+        with two_addresses.wrap_socket(connection, server_side=True) as secured:
+            responding(answer("200 OK", b"{}"))(secured)
+
+    with listening(script) as port, closing(HttpClient(Session("https://two.example"))) as client:
+        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable, match=r"did not connect to two\.example:443 in time.*each address"):
+            client.get("/")
+        assert client.get("/").read(dict[str, int]) == {}
 
 
 def test_a_refused_tunnel_closes_the_idle_connections_of_its_session(monkeypatch: pytest.MonkeyPatch):

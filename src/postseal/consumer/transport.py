@@ -199,7 +199,7 @@ class Transport:
             scaled |= {"wait": math.ceil(poll_s)} if wait_s else {}
             parameters = urlencode({name: value for name, value in (query or {}).items() if value is not None} | scaled)
             target = self._prefix + quote(path) + (parameters and f"?{parameters}")
-            self._client.max_extra_s = left_s if retries else 0.0  # An outage must not hold a caller for long.
+            self._client.connection.max_extra_s = left_s if retries else 0.0  # An outage must not hold up a caller.
             try:
                 response = self._client.request(method, target, body, fields, scaled.get("wait", 0) + work_s)
                 if (problem := response.problem) is None:

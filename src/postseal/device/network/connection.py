@@ -32,6 +32,7 @@ CONNECT_TIMEOUT_S: Final = 10.0
 NEXT_ADDRESS_S: Final = 0.25  # How long one address has in a race before the next one is tried as well.
 STALE_AFTER_S: Final = 5.0  # A slower lookup continues in the background, while the previous addresses are tried.
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
+SLOW_TUNNEL_EXTRA_S: Final = 120.0  # A proxy can wait 130 s for a dead address before it tries the next one.
 TLS_CACHE_S: Final = 10.0  # Changed CA certificates apply to new connections after this time.
 MAX_IDLE_S: Final = 15.0  # A NAT may silently forget a connection that has been idle for longer.
 LIMITED_REUSE_S: Final = 600.0  # How long connections carry fewer requests after a reused one has timed out.
@@ -158,10 +159,12 @@ class Connection:
         self.is_closed = self.was_suspended = False
         self.aborted = Latch()  # Each request has its own.
         self.preferred: str | None = None  # The address at which the first connection starts.
+        self.max_extra_s = math.inf  # Limits every extension of a timeout.
         self.get_tls_context: Callable[[], ssl.SSLContext] = _create_tls_context
         self._group = group
         self._awake_s = 0.0  # When a thread last watched a deadline. Between requests, the end of the latest one.
         self._url = ""
+        self._is_tunnel_slow = False  # Whether the latest tunnel took longer than HANDSHAKE_TIMEOUT_S.
         self._requests = 0  # On the current socket.
         self._max_requests, self._limited_until_s = 0, 0.0
         self.addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
@@ -448,11 +451,14 @@ class Connection:
 
     def _open_tunnel(self, proxy: SplitResult, target: str) -> socket.socket:
         request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{format_proxy_login(proxy)}\r\n"
+        extra_s = min(SLOW_TUNNEL_EXTRA_S, self.max_extra_s) if self._is_tunnel_slow else 0.0
         try:
             sock = self._open_socket(proxy.hostname or "", proxy.port or http.client.HTTP_PORT)
-            with self.deadline(HANDSHAKE_TIMEOUT_S), _FinalResponse(sock, method="CONNECT") as response:
+            slow_after_s = time.monotonic() + HANDSHAKE_TIMEOUT_S
+            with self.deadline(HANDSHAKE_TIMEOUT_S + extra_s), _FinalResponse(sock, method="CONNECT") as response:
                 sock.sendall(request.encode())
                 response.begin()
+                self._is_tunnel_slow = time.monotonic() > slow_after_s
                 if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
                     remedy = (
                         "put a valid login into HTTPS_PROXY: write USER:PASSWORD@ before the host."
@@ -470,6 +476,10 @@ class Connection:
         except (OSError, http.client.HTTPException) as error:
             if _is_from_this_process(error):
                 raise
+            if self._socket and isinstance(error, TimeoutError):
+                self._is_tunnel_slow = True
+                problem = f"the proxy {proxy.hostname} did not connect to {target} in time"
+                raise _proxy_error(problem, "check the proxy, and that it can reach each address of the host") from None
             problem = f"the proxy {proxy.hostname} cannot be used: {_describe(error)}"
             raise _proxy_error(problem, failure=Unreachable if self._socket else Offline) from None
         return sock

@@ -293,7 +293,6 @@ class HttpClient:
     def __init__(self, session: Session) -> None:
         self.failed_s = -math.inf  # When a request last got no response from the service.
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
-        self.max_extra_s = math.inf  # Limits EXTRA_TIMEOUTS_S.
         self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.wait_share = 1.0  # How much of a long poll's wait extends the timeout.
@@ -524,7 +523,7 @@ class HttpClient:
 
     def _read_extra_s(self, kinds: Iterable[str]) -> float:
         """Return the timeout's current extension. Another request's quick response can end it during this request."""
-        return min(EXTRA_TIMEOUTS_S[max(map(self.session.read_timeout_step, kinds))], self.max_extra_s)
+        return min(EXTRA_TIMEOUTS_S[max(map(self.session.read_timeout_step, kinds))], self.connection.max_extra_s)
 
     def _extend_timeouts(self, steps: dict[str, int]) -> None:
         """Raise the steps of a request that has timed out. Parallel requests count as one."""
