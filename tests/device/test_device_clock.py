@@ -262,9 +262,29 @@ def test_events_that_were_acknowledged_by_a_fast_clock_are_kept_for_a_week(home:
 def test_a_clock_that_was_reset_does_not_shorten_the_retention(device: Device, monkeypatch: pytest.MonkeyPatch):
     send(device, 1)
     device.sync()
-    device._store.write("UPDATE device SET contact_ms = 0")  # A gateway has dropped the Date header.
+    device._store.write("UPDATE device SET contact_ms = 0")  # A gateway on this machine has set the Date header.
     with monkeypatch.context() as patched:
         patched.setattr("postseal.device.sending.outbox.time", SimpleNamespace(time_ns=lambda: 0))
         device.outbox.prune("apollo", 0)
     device.outbox.prune("apollo", time.time_ns() // 1_000_000)
     assert device.outbox.entries("acknowledged")
+
+
+@pytest.mark.parametrize("shifts_days", [(-8, 0), (0, -8, 0), (0, 8)], ids=["was slow", "became slow", "is fast"])
+@pytest.mark.parametrize("dated", [None, 0, -1], ids=["never a date", "date at first", "date at last"])
+def test_the_local_clock_alone_prunes_no_event(
+    home: Path, device: Device, opened: Opened, shifts_days: tuple[int, ...], dated: int | None
+):
+    """Regression: behind a gateway that drops `Date`, a step of the clock deleted events that a restore may need."""
+    send(device, 1)
+    time_ns = time.time_ns
+    for step, days in enumerate(shifts_days):
+        with pytest.MonkeyPatch.context() as patched:
+            patched.setattr(time, "time_ns", lambda days=days: time_ns() + days * 86_400 * 10**9)
+            if dated not in (step, step - len(shifts_days)):
+                patched.setattr(responses, "_date_ms", lambda _text: None)
+            opened(home).sync()
+    for kept in (1, 0):  # The week starts with the next `Date` at the latest.
+        opened(home).sync()
+        assert len(device.outbox.entries("acknowledged")) == kept
+        device._store.write("UPDATE events SET ended_ms = ended_ms - 8 * 86400000")

@@ -78,7 +78,7 @@ class Identity:
     trusted: Mapping[str, bytes]  # The tenant's public signing keys, by id.
     keyset_version: int
     contact_ms: int | None  # The last response from the service.
-    skew_ms: int | None = None  # How far the local clock was ahead at that time.
+    skew_ms: int | None = None  # How far the local clock was ahead at that time. None if the response had no time.
     rotating: str | None = None  # The new key of an interrupted rotation. The service may have accepted it.
     keyid_before: str | None = None  # See `earlier_keyids`.
     generation: int = 1  # Increases when the home becomes another device.
@@ -233,18 +233,20 @@ class StoredSession(Session):
         """Return the current key. Raises HomeUnusable."""
         return self._keys.find(self._read_own().keyid).seed
 
-    def on_contact(self, now_ms: int, *, is_authenticated: bool, elapsed_s: float) -> None:
-        """Store the time and the skew."""
+    def on_contact(self, now_ms: int | None, *, is_authenticated: bool, elapsed_s: float) -> None:
+        """Store the time and the skew. Without the service's time, store the local time and no skew."""
         local_ms = time.time_ns() // 1_000_000
         # Events are also sent from a full or read-only disk.
         with suppress(OutboxFull, HomeUnusable), self._store.transaction(durable=False) as database:
             [expires_ms] = database.execute("SELECT credential_expires_ms FROM device").fetchone()
-            if is_authenticated and now_ms > expires_ms:  # The credential still works, so the time is a gateway's.
-                now_ms = local_ms
+            if is_authenticated and (now_ms or 0) > expires_ms:  # The credential works, so the time is a gateway's.
+                now_ms = None
             # A slow request gives only a range for the skew. The known skew changes only if it is outside that range.
-            update = "UPDATE device SET contact_ms = ?1, skew_ms = min(max(coalesce(skew_ms, 0), ?2 - ?3), ?2)"
-            database.execute(update, [now_ms, local_ms - now_ms, int(elapsed_s * 1_000)])
-        self._offset_ms = now_ms - time.monotonic() * 1_000
+            update = """
+                UPDATE device
+                SET contact_ms = ifnull(?1, ?2), skew_ms = min(max(ifnull(skew_ms, 0), ?2 - ?1 - ?3), ?2 - ?1)"""
+            database.execute(update, [now_ms, local_ms, int(elapsed_s * 1_000)])
+        self._offset_ms = (local_ms if now_ms is None else now_ms) - time.monotonic() * 1_000
         if is_authenticated and (refused := self._refused):
             self.switch_credential(refused)
 

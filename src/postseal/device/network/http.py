@@ -243,9 +243,10 @@ class Session:
         self._date_offset_s, self._last_offset_s = max(self._date_offset_s, min(offsets_s)), offsets_s[1]
         return min(max(latest_s - self._date_offset_s, requested_s), received_s)
 
-    def on_contact(self, now_ms: int, *, is_authenticated: bool, elapsed_s: float) -> None:  # noqa: ARG002 - for subclasses
+    def on_contact(self, now_ms: int | None, *, is_authenticated: bool, elapsed_s: float) -> None:  # noqa: ARG002 - for subclasses
         """Record the time in a verified response. The service read its clock within the last `elapsed_s`."""
-        self.contact_ms = now_ms
+        # Some gateways drop the Date header. Without any time the credential would never be renewed.
+        self.contact_ms = self.now_ms() if now_ms is None else now_ms
 
     def switch_credential(self, refused: str) -> None:
         """Change to another known credential, if there is one."""
@@ -652,10 +653,8 @@ class HttpClient:
         started_s = self._started_s
 
         def on_verified(now_ms: int | None) -> None:
-            # Some gateways drop the Date header. Without any time the credential would never be renewed.
-            contact_ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
             elapsed_s = time.monotonic() - started_s
-            self.session.on_contact(contact_ms, is_authenticated=status != HTTPStatus.UNAUTHORIZED, elapsed_s=elapsed_s)
+            self.session.on_contact(now_ms, is_authenticated=status != HTTPStatus.UNAUTHORIZED, elapsed_s=elapsed_s)
 
         is_success = status in self.success_statuses
         return responses.parse(status, headers, raw, is_success=is_success, on_verified=on_verified)

@@ -23,7 +23,7 @@ from postseal.device.sending.events import PendingEvent
 from postseal.device.sending.outbox import Outbox, Stream
 from postseal.device.storage.database import Unrepairable
 from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unreachable
-from postseal.wire.envelope import BATCH_PATH, unwrap
+from postseal.wire.envelope import BATCH_PATH, MAX_INTEGER, unwrap
 
 TRIED_PROBE: Final = -1  # Marks a lost probe in `Batcher.stuck`. That event is not stuck.
 BATCH_EVENTS: Final = 100
@@ -90,7 +90,7 @@ def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float
     verdicts = response.read_lines(Verdict, len(events), matches)
     if all(each.reason == Reason.UNAVAILABLE for each in verdicts):  # The status is 200 even if nothing can commit.
         http.failover.on_response(Reason.UNAVAILABLE)
-    return verdicts, response.now_ms or 0
+    return verdicts, response.now_ms or MAX_INTEGER  # `Outbox.prune` corrects this once the time is known.
 
 
 @dataclass(slots=True)

@@ -670,10 +670,10 @@ class Outbox:
         return is_due
 
     def _correct_future_times(self, project: str) -> None:
-        """Reset acknowledgement times that lie in the future. Only the first events are checked."""
+        """Reset future acknowledgement times if the service's time is known. Only the first events are checked."""
         select = """
-            SELECT now FROM (SELECT max(?2, ifnull(contact_ms, 0)) AS now, credential_expires_ms AS expires FROM device)
-            WHERE now > expires - ?3  -- Otherwise the clock is certainly slow, and events would be pruned early.
+            SELECT max(?2, contact_ms) AS now FROM device  -- With a slow clock, events would be pruned early.
+            WHERE skew_ms NOTNULL AND now > credential_expires_ms - ?3
                 AND now + ?4 < (SELECT max(ended_ms) FROM (
                     SELECT ended_ms FROM events
                     WHERE project = ?1 AND state = 'acknowledged' ORDER BY sequence LIMIT ?5))"""

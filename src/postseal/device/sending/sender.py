@@ -298,7 +298,9 @@ class Sender:
 
     def _on_compared(self) -> None:
         # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
-        self.compared_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
+        own = read_identity(self._store)
+        service_ms = 1 if own.skew_ms is None else own.contact_ms or 1  # Without the service's time, no event is old.
+        self.compared_ms = min(service_ms, time.time_ns() // 1_000_000)
         self.check_error = None
 
     def needs_sync(self, stream: Stream) -> bool:
