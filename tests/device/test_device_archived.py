@@ -5,8 +5,11 @@ import shutil
 from datetime import timedelta
 from pathlib import Path
 
-from plane import Opened, Plane, send
+import pytest
+from plane import Opened, Plane, Running, send
 
+from databases import copied
+from postseal.database.access import Access
 from postseal.device import Device
 from postseal.recovery.archive import Folder, archive
 
@@ -42,3 +45,22 @@ def test_a_command_with_an_archived_result_stays_answered(plane: Plane, device: 
     plane.deliver("sensor")
     assert sweep_and_archive(plane, tmp_path) == 1
     assert plane.query(IS_ANSWERED) == [(True,), (False,)]
+
+
+def test_archived_events_cause_no_warning_after_a_restore(
+    access: Access, running: Running, tmp_path: Path, opened: Opened, caplog: pytest.LogCaptureFixture
+) -> None:
+    with running(access) as fresh:
+        plane = fresh.with_tenant()
+        plane.enrol(home := tmp_path / "home", "sensor")
+        with Device(home) as device:
+            send(device, 1, 2, 3)
+            device.sync()
+        assert sweep_and_archive(plane, tmp_path) == 2
+    with copied(access) as older:
+        with running(access), Device(home) as device:
+            send(device, 4)
+            device.sync()
+        with running(older):
+            assert opened(home).sync().lost == 1
+    assert "cannot resend" not in caplog.text

@@ -560,7 +560,8 @@ class Sender:
                 if lost := self._outbox.requeue(project, missing):
                     report.lost += lost
                     condition_log.warning("%s: resending %d events that the service has lost", project, lost)
-                    if closed := self._outbox.count_acknowledged(project, remote.replay_floor):
+                    is_forced = remote.replay_floor == remote.highest  # Archiving keeps the floor below `highest`.
+                    if is_forced and (closed := self._outbox.count_acknowledged(project, remote.replay_floor)):
                         log.warning("%s: %s", project, EVENTS_CLOSED % closed)
             except OutboxFull, HomeUnusable:
                 self._note_loss(stream, remote)
