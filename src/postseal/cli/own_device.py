@@ -434,8 +434,7 @@ def _sync(args: Namespace) -> None:
         report.pending = sum(stream.pending for stream in Device.inspect(args.home).streams)
     problems = [each for each in conditions if each.subject == "key" or (each.subject, each.code) == STUCK_SYNC]
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
-    counts = {name: value for name, value in record(report).items() if name != "hasRunningUpkeep"}
-    _print_change(args, counts, f"{requeued}sent {report.acknowledged}; pending {report.pending}")
+    _print_change(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
     known = {(each.subject, each.code): str(each) for each in conditions}  # The status has the most current advice.
     for project, reason in report.blocked.items():
         say(known.get((f"project {project}", reason)) or ". ".join(explain_blocked(project, reason)))

@@ -118,7 +118,7 @@ def rejected_condition(count: int) -> Condition:
     return Condition("outbox", "events_rejected", f"rejected events: {count}", "See `postseal device outbox list`.")
 
 
-@dataclass(slots=True)
+@dataclass
 class SyncReport:
     """The result of a sync, in numbers of events."""
 
@@ -128,7 +128,7 @@ class SyncReport:
     filled: int = 0  # Missing on both sides, and replaced by heartbeats.
     pending: int = 0
     blocked: dict[str, str] = field(default_factory=dict[str, str])  # The reason, by project.
-    has_running_upkeep: bool = field(default=False, compare=False)  # The upkeep can queue events until `close`.
+    has_running_upkeep = False  # The upkeep can queue events until `close`. This is no result, and so no field.
 
     @property
     def settled(self) -> int:
