@@ -570,7 +570,7 @@ def _repeat_read[T](read: Callable[[], T], *, is_required: bool = True) -> T:
 
 
 def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
-    """Repeat the request during a short outage or a rate limit. A repeat with the same key uses up no code.
+    """Repeat the request during a short outage or a rate limit. The service allows 100 repeats with the same key.
 
     A fleet behind one address exceeds the rate limit when its devices are installed together.
     """
@@ -617,7 +617,7 @@ def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is
         return CodeRefused("the device's name is invalid", f"Use {PATTERNS[ID.pattern]}.")
     if not code.startswith(FLEET_CODE_PREFIX):
         return CodeRefused(
-            f"the code is not for {device} of {tenant}, or is wrong, expired or already used",
+            f"the code is not for {device} of {tenant}, or is wrong, expired, already used or tried too often",
             "Check the tenant and the name first, then ask an operator for a new code. If that fails too, the device"
             f" may be retired, or have too many keys: ask the operator to revoke old ones. {NEW_NAME}",
         )
