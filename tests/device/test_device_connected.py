@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, listening, problem, recording
@@ -106,6 +107,37 @@ def test_long_poll_delivers_promptly_and_does_not_delay_shutdown(
         until(lambda: plane.states("sensor") == ["delivered"] * 2 and device._workers.down._is_long_poll)
         started_s = time.monotonic()
     assert time.monotonic() - started_s < background.MAX_WAIT_S - 5
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_the_end_of_a_block_aborts_no_claim_of_another_block(
+    device: Device, monkeypatch: pytest.MonkeyPatch, is_abandoned: bool
+):
+    """Regression: the other block had to recover its long poll, so its commands were late."""
+    with device.connected(print):
+        until(lambda: device._workers.down._is_long_poll)
+        with monkeypatch.context() as patched:
+            patched.setattr(device._workers.down, "abort", abort := Mock())
+            if is_abandoned:
+                patched.setattr(background.Background, "_stop_in_order", Mock(side_effect=KeyboardInterrupt))
+            with suppress(KeyboardInterrupt), device.connected(print):
+                pass
+    abort.assert_not_called()
+
+
+def test_a_waiting_block_leaves_the_settlements_to_the_block_that_receives(
+    device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the waiting block sent them on the connection for claims, so a hang stopped all commands."""
+    receiver, has_ended = device._workers.receiver, threading.Event()
+    has_ended.set()
+    with device.connected(print):
+        until(lambda: device._workers.down._is_long_poll)
+        with monkeypatch.context() as patched:
+            patched.setattr(receiver._settlements, "unconfirmed", {"apollo": []})
+            patched.setattr(receiver._settlements, "repeat_without_lock", repeat := Mock())
+            receiver.receive(print, wait_s=0, stop=has_ended, in_threads=True)
+    repeat.assert_not_called()
 
 
 @pytest.mark.parametrize("response", [b"", answer("503 X", problem("unavailable"), "Retry-After: 3600")])

@@ -137,9 +137,11 @@ class Background:
         """Make the threads end by themselves, without waiting for them. Call this after Ctrl-C."""
         for event in (self.draining, self.flushing, self.aborting):
             event.set()
-        self._workers().receiver.abort_downloads()
-        for http in (self._workers().down, self._workers().upkeep.http):
-            http.abort()
+        workers = self._workers()
+        workers.receiver.abort_downloads()
+        workers.upkeep.http.abort()
+        if not workers.receiver.is_serving_other(self.draining):
+            workers.down.abort()
 
     def _stop_receiver(self, has_raised: bool, active_s: float) -> float:
         """End the receiver. Return the time at which its last handler ended, or `active_s` if none was running."""
@@ -167,7 +169,7 @@ class Background:
         if self.served.is_set():  # The commands must still be settled.
             until_s = max(self._find_deadline_s(active_s), limit_s())
         on_late = workers().receiver.report_abandoned_requests
-        _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s, on_late)
+        _join(thread, lambda: workers().receiver.find_connection(self.draining), until_s, on_late)
         if thread and self.pid == os.getpid():  # A forked child must leave the commands to its parent.
             workers().receiver.release_missing(is_call_abandoned=_is_running(thread))
         return active_s
@@ -294,14 +296,15 @@ def _wait_for(thread: threading.Thread | None, timeout_s: float = 0.05) -> None:
 
 def _join(
     thread: threading.Thread | None,
-    http: Callable[[], HttpClient],
+    find_http: Callable[[], HttpClient | None],
     until_s: float,
     on_late: Callable[[], None] = lambda: None,
 ) -> None:
     while thread and _is_running(thread):
-        if is_late := time.monotonic() > until_s:
-            on_late()
-            if http().connection.is_connecting or is_waiting_for_keyring(thread.ident):
-                break  # Neither wait can be aborted. The thread exits by itself afterwards.
-        http().abort(only_long_poll=not is_late)
+        if http := find_http():
+            if is_late := time.monotonic() > until_s:
+                on_late()
+                if http.connection.is_connecting or is_waiting_for_keyring(thread.ident):
+                    break  # Neither wait can be aborted. The thread exits by itself afterwards.
+            http.abort(only_long_poll=not is_late)
         _wait_for(thread)

@@ -142,7 +142,7 @@ class Receiver:
         ):
             return report
         is_short_poll = in_threads and wait_s > 0 and uptime_s() < self._claims.short_polls_until_s
-        if self._settlements.unconfirmed and self._home.is_locked("receiving"):
+        if self._settlements.unconfirmed and self._call.thread_id is None and self._home.is_locked("receiving"):
             self._settlements.repeat_without_lock()  # The process that has taken the lock may not know them.
         unsettled = None
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
@@ -675,9 +675,10 @@ class Receiver:
         """Whether a call is running that `stop` does not end, such as the call of another `connected()` block."""
         return self._call.thread_id is not None and self._claims.stop is not stop
 
-    def find_connection(self) -> HttpClient | None:
-        """Return a connection that one of the projects' threads is using."""
-        return next(iter((self._downloads.connections | self._settlements.connections).values()), None)
+    def find_connection(self, stop: threading.Event) -> HttpClient | None:
+        """Return a connection of a project's thread, or else that of the claims. Return None during another call."""
+        in_threads = self._downloads.connections | self._settlements.connections
+        return None if self.is_serving_other(stop) else next(iter(in_threads.values()), self._http)
 
     def finish_downloads(self) -> bool:
         """Return whether commands that a claim has omitted are still to start. If so, the call makes no new claim."""
