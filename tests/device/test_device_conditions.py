@@ -689,7 +689,7 @@ def test_an_old_failure_to_receive_leaves_the_status_of_a_device_that_only_sends
     home: Path, opened: Opened, subject: str
 ):
     """Regression: only a claim ended the condition, and no claim follows a built-in command that was cancelled."""
-    Conditions(home).report(subject, "unreachable", "a command was lost in transit")
+    Conditions(home).report(subject, "unreachable", "a command has not arrived yet")
     (device := opened(home)).sync()
     assert problems(device) == {subject: "unreachable"}
     os.utime(home / f"condition.{subject}", (0, 0))

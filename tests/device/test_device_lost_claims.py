@@ -95,7 +95,7 @@ def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Dev
     with listening(between(plane.url, lose)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         assert device.receive(print).handled == 1
-    assert re.fullmatch("a command was lost in transit: attempt 1 of .* in apollo", reported[0])
+    assert re.fullmatch("a command has not arrived yet: attempt 1 of .* in apollo", reported[0])
     assert (plane.query("SELECT attempt FROM settlements WHERE tenant = %s"), device.status().conditions) == (
         [(1,)],
         [],

@@ -21,6 +21,7 @@ from postseal.device import Command, Device, Unreachable, background, client
 from postseal.device.receiving import claims, downloads
 from postseal.device.receiving.claims import Claim
 from postseal.device.receiving.commands import Handler
+from postseal.device.receiving.receive import Receiver
 from postseal.device.sending import sender
 from postseal.errors import RequestLost
 from until import WAIT_LIMIT_S, until
@@ -217,7 +218,7 @@ def test_a_lost_command_stays_in_the_status_until_it_arrives(
             device.receive(print)
     set_url(device, plane.url)
     assert opened(home).receive(print).claimed == 0
-    assert ["lost in transit" in each.text for each in device.status().conditions] == [True]
+    assert ["has not arrived yet" in each.text for each in device.status().conditions] == [True]
     assert not any("retries" in each.advice for each in device.status().conditions), "a new run cannot download it"
     plane.make_due()
     assert (opened(home).receive(print).handled, codes(device)) == (1, [])
@@ -283,7 +284,7 @@ def test_a_duplicate_ends_the_condition_of_its_command(plane: Plane, home: Path,
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(device._workers.receiver._settlements, "add", lambda _: None)
         device._workers.receiver.receive(print, wait_s=0, stop=threading.Event())  # This does not sync.
-    device._home.conditions.report("commands of apollo", "unreachable", "a command was lost in transit")
+    device._home.conditions.report("commands of apollo", "unreachable", "a command has not arrived yet")
     plane.make_due()
     assert (opened(home).receive(print).duplicates, codes(device)) == (1, [])
 
@@ -359,7 +360,7 @@ def test_a_failed_claim_is_no_error_if_its_repeat_during_the_upload_works(
 
 
 def test_a_download_that_works_later_ends_its_condition_without_a_handler(plane: Plane, device: Device, proxy: Proxy):
-    """Regression: on a device that only sends, the command stayed "lost in transit" after it had arrived."""
+    """Regression: on a device that only sends, the status showed the command as missing after it had arrived."""
     faults, receiver = [answer("503 X", problem("unavailable", retryable=True))], device._workers._built_ins
 
     def disturb(request: bytes) -> bytes:
@@ -470,7 +471,10 @@ def test_a_lost_command_that_has_ended_leaves_the_status_when_its_retry_is_overd
     assert codes(device) == left
 
 
-def test_a_command_that_hangs_in_every_run_goes_last(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_command_that_hangs_in_every_run_goes_last(
+    plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch, is_killed: bool
+):
     """Regression: each run claimed that command first, and ended before it reached the other projects."""
     post, handled = claims.Claims.post, list[str]()
 
@@ -490,8 +494,10 @@ def test_a_command_that_hangs_in_every_run_goes_last(plane: Plane, home: Path, m
 
     monkeypatch.setattr(claims, "STOP_WAIT_S", WAIT_LIMIT_S)
     plane.deliver("sensor", project="apollo")
-    for _ in range(2):  # Only the second run learns whose command hangs.
-        run_until_the_time_limit()
+    run_until_the_time_limit()
+    if is_killed:
+        monkeypatch.setattr(Receiver, "report_interruption", Mock())
+    run_until_the_time_limit()  # Only the second run learns whose command hangs.
     for count in (1, 2):
         plane.deliver("sensor", project="zeus")
         run_until_the_time_limit()

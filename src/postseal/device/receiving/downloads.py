@@ -36,7 +36,6 @@ class Downloads:
         self._claims, self._http, self._home, self._outbox = claims, http, home, outbox
         self._conditions, self._failures = home.conditions, Failures(home.conditions)
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
-        self._latest_project = ""  # The project of the most recent download.
         self.connections: dict[str, HttpClient] = {}  # The requests of `fetch_on_own_connection`, by project.
 
     def find_skipped_projects(self) -> set[str]:
@@ -48,9 +47,13 @@ class Downloads:
         """Return the commands, or None if there are none now. Raises Unreachable if the download must be repeated."""
         first = download.first
         project, subject = first.project, f"commands of {first.project}"
-        earlier, self._latest_project = self._conditions.get(subject), project
-        if not (earlier or download.claim.is_harmless):  # The process may end during the download.
-            self._report_lost(first)
+        # After a lost claim or a stopped run, report the download first, because this run may end in it too.
+        is_routine = download.claim.is_harmless and not self._conditions.get("claiming")
+        if not ((earlier := self._conditions.get(subject)) or is_routine):
+            text, delivery = f"a command has not arrived yet: {first}", str(first.delivery)
+            self._conditions.report(
+                subject, Unreachable.code, text, LOST_ADVICE, delivery=delivery, attempt=first.attempt
+            )
         try:
             with self._reporting_if_slow(first):
                 claim = self._claims.download(download, http)
@@ -71,12 +74,6 @@ class Downloads:
         """Return the projects whose latest command has not arrived, perhaps in an earlier run."""
         conditions = {project: self._conditions.get(f"commands of {project}") for project in projects}
         return {project for project, each in conditions.items() if each and each.code in TRANSIT_CODES}
-
-    def report_abandoned(self) -> None:
-        """At the end of a run, report the unfinished download. The next run then serves its project last."""
-        download = self._claims.downloads.get(self._latest_project)
-        if download and not self._conditions.get(f"commands of {download.first.project}"):
-            self._report_lost(download.first)
 
     def fetch_on_own_connection(self, download: Download) -> Claim | None:
         """Like `fetch`, on a connection that no other request waits for."""
@@ -115,13 +112,6 @@ class Downloads:
             if timer:
                 timer.cancel()
                 timer.join()  # A late report would outlast the download.
-
-    def _report_lost(self, attempt: Attempt) -> None:
-        subject, text = f"commands of {attempt.project}", f"a command was lost in transit: {attempt}"
-        delivery = str(attempt.delivery)
-        self._conditions.report(
-            subject, Unreachable.code, text, LOST_ADVICE, delivery=delivery, attempt=attempt.attempt
-        )
 
     def _report_refusal(self, attempt: Attempt, error: Unreachable) -> None:
         """Report a download while it is repeated, because the repeats can outlast the lease or the process."""

@@ -702,8 +702,6 @@ class Receiver:
         elif "receiving" not in self._conditions.logged:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
-        if not self._call.has_threads:
-            self._downloads.report_abandoned()
 
     def report_abandoned_requests(self) -> None:
         """Report the requests that a stop is about to abort. Otherwise short runs would leave no condition."""
