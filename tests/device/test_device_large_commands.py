@@ -85,7 +85,10 @@ def test_the_download_of_a_large_command_delays_no_other_project(
 
 
 @pytest.mark.usefixtures("small_claims")
-@pytest.mark.parametrize("earlier", [None, "handler_failed", "command_blocked"])
+@pytest.mark.parametrize(
+    ("projects", "earlier"),
+    [(("apollo",), None), (PROJECTS, None), (PROJECTS, "handler_failed"), (PROJECTS, "command_blocked")],
+)
 def test_a_slow_download_is_reported_until_it_ends(
     plane: Plane, device: Device, proxy: Proxy, caplog: pytest.LogCaptureFixture, earlier: str | None
 ):
