@@ -77,7 +77,7 @@ def payload(raw: bytes) -> None:
         step_4 = Reason.ENVELOPE_MALFORMED
     else:
         step_4 = Reason.PAYLOAD_INVALID if is_version_1(raw) else Reason.SCHEMA_VERSION_UNSUPPORTED
-    is_unknown = claims and claims.custom_kind not in (None, *KINDS) and route and not route.audience
+    is_unknown = claims and claims.find_custom_kind() not in (None, *KINDS) and route and not route.audience
     received = attempt(lambda: validate_event(parse_payload(raw), KINDS), Reason.KIND_UNKNOWN if is_unknown else step_4)
     sent = attempt(lambda: open_delivery(raw, KINDS), step_4)
     assert received is None or sent is None

@@ -213,7 +213,7 @@ class Inbox:
             signer = await self._find_signer(caller, project, envelope.keyid)  # 3
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
-            if kind := run(lambda: parsed.custom_kind):  # 4: this property checks the canonical form first
+            if kind := run(parsed.find_custom_kind):  # 4
                 # This refusal is provisional, because an earlier schema may have accepted the envelope.
                 if refused := await self._check_kind(caller, parsed, kind, read_kinds):
                     kind_refusal = _refuse_envelope(caller, project, envelope, refused)

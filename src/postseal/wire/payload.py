@@ -1,7 +1,8 @@
 """The controlplane/v1 payload, read in two stages (protocol sections 3 and 4).
 
 Before the signature is verified, `parse_payload` provides the route and the identifiers, for use only in refusing the
-envelope. Afterwards, `validate_event` checks the version, every member, and the canonical form.
+envelope. Afterwards, `validate_event` checks the version and every member. The canonical form is checked once: by
+`parse_payload` for a small payload, and otherwise by `check_form`, which must wait for the signature.
 
 A valid payload is decoded once. An invalid payload is decoded again by each check, so that the first failing check
 gives the reason. If a member is repeated, both stages read the last value, and the payload is refused as not canonical.
@@ -284,9 +285,8 @@ class ParsedPayload:
     _event: Payload | CustomPayload | None
     _is_form_checked: bool = True
 
-    @property
-    def event(self) -> Payload | CustomPayload | None:
-        """The event if it is valid and canonical. A custom kind's schema is not applied. The first use can be slow."""
+    def check_form(self) -> Payload | CustomPayload | None:
+        """Return the event if it is valid and canonical, ignoring custom schemas. The first call can be slow."""
         if not self._is_form_checked:
             if self._event is not None and not _is_canonical(self.payload, self._event):
                 self._event = None
@@ -298,10 +298,9 @@ class ParsedPayload:
         """The payload's members, unvalidated."""
         return _members(self.payload)
 
-    @property
-    def custom_kind(self) -> str | None:
-        """The name of the kind whose schema `validate_event` needs, if any."""
-        return event.data["kind"] if isinstance(event := self.event, CustomPayload) else None
+    def find_custom_kind(self) -> str | None:
+        """Return the name of the kind whose schema `validate_event` needs, if any. As slow as `check_form`."""
+        return event.data["kind"] if isinstance(event := self.check_form(), CustomPayload) else None
 
     def route(self) -> Route:
         """Return the claimed route. Raises Refused (`identity_out_of_bounds`) unless it has three strings."""
@@ -348,7 +347,7 @@ def parse_payload(payload: bytes) -> ParsedPayload:
 
 def validate_event(parsed: ParsedPayload, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
     """Validate a device's event. Raises Refused (`schema_version_unsupported`, `payload_invalid`, `kind_unknown`)."""
-    opened = parsed.event or _open(parsed.payload, kinds)
+    opened = parsed.check_form() or _open(parsed.payload, kinds)
     if opened.route.audience is not UNSET:
         raise Refused(Reason.PAYLOAD_INVALID, "route.audience is allowed only in deliveries")
     _require_schema(opened, kinds, if_unknown=Reason.KIND_UNKNOWN)
