@@ -10,6 +10,10 @@
 
 The first failed check decides the reason. Data read before the signature is verified is used only to refuse.
 A refusal is returned after its audit event is committed, except for the refusals that `RefusalAudit` counts.
+
+The caller pays for the checks with permits of its rate limit: one per envelope in advance, and more afterwards for
+size, queries and CPU time. Only `_run_charged` charges for CPU time. It parses and validates large payloads, and
+applies custom schemas without `is_fast`. Other payloads are not timed: reading the clock would cost as much as a check.
 """
 
 import asyncio
@@ -60,8 +64,8 @@ SLOW_BATCH_S = 1.0
 BYTES_PER_EXTRA_PERMIT = 8192
 CPU_S_PER_PERMIT = 0.000_5  # CPU time of payload checks per extra permit. It is rounded down, so most cost none.
 RESULT_PERMITS = 4  # Extra cost of a command's result, which needs a query of its own.
-UNKNOWN_KEY_PERMITS = 3
-"""Extra cost of an envelope with an unknown key or kind: each one needs a query."""
+FAILED_LOOKUP_PERMITS = 3
+"""Extra cost of a query for an unknown key, an unknown kind, or a kind whose cached schema has refused the data."""
 SIGNER_CACHE_ENTRIES = 50_000
 SIGNER_CACHE_TTL_S = 60.0
 """A stale entry is harmless, because the key's state and the stream's owner are read again under the stream's lock."""
@@ -193,14 +197,14 @@ class Inbox:
         except Refused as refused:
             return _undecodable(caller, body, refused)
         if len(envelope.payload) <= SMALL_PAYLOAD_BYTES:
-            return await self._check_payload(caller, envelope, read_kinds, is_large=False)
+            return await self._check_envelope(caller, envelope, read_kinds, is_large=False)
         async with self._large_payloads.permit(caller.tenant):
-            return await self._check_payload(caller, envelope, read_kinds, is_large=True)
+            return await self._check_envelope(caller, envelope, read_kinds, is_large=True)
 
-    async def _check_payload(
+    async def _check_envelope(
         self, caller: Caller, envelope: Envelope, read_kinds: dict[str, Kinds], *, is_large: bool
     ) -> Entry:
-        """Check the route, key, signature and payload. The caller pays for the CPU time of a large payload."""
+        """Check the route, key, signature and payload."""
         run: Callable[..., Any] = partial(self._run_charged, caller) if is_large else call
         project = kind_refusal = None
         try:
@@ -215,7 +219,7 @@ class Inbox:
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
             if kind := run(parsed.find_custom_kind):  # 4
                 # This refusal is provisional, because an earlier schema may have accepted the envelope.
-                if refused := await self._check_kind(caller, parsed, kind, read_kinds):
+                if refused := await self._check_kind(caller, parsed, kind, read_kinds, is_large=is_large):
                     kind_refusal = _refuse_envelope(caller, project, envelope, refused)
             elif isinstance(data := run(validate_event, parsed).data, CommandResult):
                 await self._require_own_command(caller, project, data, identifiers.idempotency_key)
@@ -266,7 +270,7 @@ class Inbox:
             self.limiter.charge(caller_key(caller), extra_permits)
 
     def _run_charged[T](self, caller: Caller, check: Callable[..., T], *arguments: object) -> T:
-        """Run a check and charge for its time, because some values take far longer than their size suggests."""
+        """Run a check and charge the caller for its CPU time, which can far exceed what the size suggests."""
         began_s = time.thread_time()
         try:
             return check(*arguments)
@@ -287,23 +291,23 @@ class Inbox:
                 tenant=caller.tenant,
             )
             if signer is None:
-                self.limiter.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
+                self.limiter.charge(caller_key(caller), FAILED_LOOKUP_PERMITS)
                 raise Refused(Reason.KEY_UNKNOWN, "this device has no such key in this project")
             self._signers.put(scope, signer)
         return signer
 
     async def _check_kind(
-        self, caller: Caller, parsed: ParsedPayload, name: str, read: dict[str, Kinds]
+        self, caller: Caller, parsed: ParsedPayload, name: str, read_kinds: dict[str, Kinds], *, is_large: bool
     ) -> Refused | None:
-        """Apply a kind of the deployment or the tenant. `read` has the kinds that this request has queried.
+        """Apply a kind of the deployment or the tenant. `read_kinds` has the kinds that this request has queried.
 
         A cached schema never refuses by itself. It may have been widened, and a device does not retry a refused event.
         """
 
         def apply(kinds: Kinds) -> Refused | None:
             try:
-                if len(parsed.payload) <= SMALL_PAYLOAD_BYTES and name in kinds and kinds[name].is_fast:
-                    validate_event(parsed, kinds)  # Reading the CPU clock would take as long as this check.
+                if not is_large and name in kinds and kinds[name].is_fast:
+                    validate_event(parsed, kinds)
                 else:
                     self._run_charged(caller, validate_event, parsed, kinds)
             except Refused as refused:
@@ -312,17 +316,17 @@ class Inbox:
 
         if name in self._kinds:
             return apply(self._kinds)
-        if name in read:
-            return apply(read[name])
+        if name in read_kinds:
+            return apply(read_kinds[name])
         cached, refused = self._tenant_kinds.peek(caller.tenant, name), None
         if cached and not (refused := apply({name: cached})):
             return None
-        read[name] = await self._database.transact(
+        read_kinds[name] = await self._database.transact(
             lambda connection: self._tenant_kinds.read(connection, caller.tenant, [name]), tenant=caller.tenant
         )
-        if refused or not read[name]:
-            self.limiter.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
-        return refused if cached and read[name].get(name) is cached else apply(read[name])
+        if refused or not read_kinds[name]:
+            self.limiter.charge(caller_key(caller), FAILED_LOOKUP_PERMITS)
+        return refused if cached and read_kinds[name].get(name) is cached else apply(read_kinds[name])
 
     async def _require_own_command(self, caller: Caller, project: str, result: CommandResult, key: str) -> None:
         """Refuse a result for another device's command. An unknown command passes: a restore may have lost it."""
