@@ -134,20 +134,6 @@ class Committer:
             tracing.describe(error=Reason.UNAVAILABLE if Reason.UNAVAILABLE in results else None)
             return verdicts
 
-    async def _submit_with_retries(self, entries: Sequence[Entry]) -> list[Verdict]:
-        verdicts: list[Verdict | None] = [None] * len(entries)
-        try:
-            verdicts = await self._submit(entries)
-            give_up_s = time.monotonic() + LOCKED_WAIT_S
-            while not all(verdicts) and time.monotonic() < give_up_s:
-                await asyncio.sleep(LOCKED_RETRY_S)
-                skipped = [entry for entry, verdict in zip(entries, verdicts, strict=True) if verdict is None]
-                retried = iter(await self._submit(skipped))
-                verdicts = [verdict or next(retried) for verdict in verdicts]
-        except Unavailable as error:
-            return _fill_in(verdicts, entries, error)
-        return _fill_in(verdicts, entries, Unavailable("another transaction has locked the stream or the feed"))
-
     async def audit(self, entry: AuditOnly) -> Refusal:
         """Commit the audit event and return its refusal, or `unavailable`."""
         (refusal,) = await self.commit([entry])
@@ -162,6 +148,20 @@ class Committer:
     async def probe(self) -> None:
         """Send an empty submission through the queue. Raises Unavailable unless it commits."""
         await self._submit(())
+
+    async def _submit_with_retries(self, entries: Sequence[Entry]) -> list[Verdict]:
+        verdicts: list[Verdict | None] = [None] * len(entries)
+        try:
+            verdicts = await self._submit(entries)
+            give_up_s = time.monotonic() + LOCKED_WAIT_S
+            while not all(verdicts) and time.monotonic() < give_up_s:
+                await asyncio.sleep(LOCKED_RETRY_S)
+                skipped = [entry for entry, verdict in zip(entries, verdicts, strict=True) if verdict is None]
+                retried = iter(await self._submit(skipped))
+                verdicts = [verdict or next(retried) for verdict in verdicts]
+        except Unavailable as error:
+            return _fill_in(verdicts, entries, error)
+        return _fill_in(verdicts, entries, Unavailable("another transaction has locked the stream or the feed"))
 
     async def _submit(self, entries: Sequence[Entry]) -> list[Verdict | None]:
         """Queue the entries once. An entry's verdict is None if its stream or feed is locked elsewhere."""
@@ -379,6 +379,30 @@ class CommitConnection:
             log_error("notify_failed", error, "error")
         return verdicts
 
+    async def _lock_decide_write(
+        self, connection: Connection, entries: Sequence[Entry]
+    ) -> tuple[Group, list[Verdict | None]]:
+        if not await may_write(connection):
+            raise Unavailable(NO_STANDBY)
+        with CommitWitness(connection) as witness:
+            async with first_round_trip(connection):
+                group = await open_group(
+                    connection, entries, default_retention_s=self._default_retention_s, skip_locked=self._skips_locked
+                )
+                if self._skips_locked:
+                    await self._stalled_feeds.skip(connection, group, entries)
+            verdicts = [decide_entry(group, entry, self._window) for entry in entries]  # This fills `group`.
+            key_uses = self._find_unrecorded_key_uses(group)
+            await commit_group(connection, witness, group, key_uses)
+        for use, retention_s in key_uses.items():
+            self._key_uses.put(use, retention_s)
+        return group, verdicts
+
+    def _find_unrecorded_key_uses(self, group: Group) -> KeyUses:
+        """Return the uses that were not recorded within KEY_USE_INTERVAL_S, or only with a shorter retention."""
+        uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.to_store}
+        return {use: retention_s for use, retention_s in uses.items() if (self._key_uses.peek(use) or 0) < retention_s}
+
     async def _roll_back(self, connection: Connection) -> None:
         """Keep the connection after a lock timeout, because another application may take the slot of a closed one.
 
@@ -407,30 +431,6 @@ class CommitConnection:
             cause["why"] = explain_failure(error)
         if self._log_throttle.admit(**cause):
             _log.warning("group_failed", entries=len(entries), **cause, advice=ADVICE.get(str(cause.get("sqlstate"))))
-
-    async def _lock_decide_write(
-        self, connection: Connection, entries: Sequence[Entry]
-    ) -> tuple[Group, list[Verdict | None]]:
-        if not await may_write(connection):
-            raise Unavailable(NO_STANDBY)
-        with CommitWitness(connection) as witness:
-            async with first_round_trip(connection):
-                group = await open_group(
-                    connection, entries, default_retention_s=self._default_retention_s, skip_locked=self._skips_locked
-                )
-                if self._skips_locked:
-                    await self._stalled_feeds.skip(connection, group, entries)
-            verdicts = [decide_entry(group, entry, self._window) for entry in entries]  # This fills `group`.
-            key_uses = self._find_unrecorded_key_uses(group)
-            await commit_group(connection, witness, group, key_uses)
-        for use, retention_s in key_uses.items():
-            self._key_uses.put(use, retention_s)
-        return group, verdicts
-
-    def _find_unrecorded_key_uses(self, group: Group) -> KeyUses:
-        """Return the uses that were not recorded within KEY_USE_INTERVAL_S, or only with a shorter retention."""
-        uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.to_store}
-        return {use: retention_s for use, retention_s in uses.items() if (self._key_uses.peek(use) or 0) < retention_s}
 
 
 def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:

@@ -240,44 +240,6 @@ class Inbox:
             kind_refusal=kind_refusal,
         )
 
-    async def _commit_batch(self, entries: list[Entry]) -> list[Verdict]:
-        """Commit the entries and return their verdicts. Undecodable lines with the same error share an audit event."""
-        committed: list[Entry] = []
-        index_of_error: dict[tuple[Reason, str], int] = {}
-        indexes: list[int] = []
-        for entry in entries:
-            index = len(committed)
-            if isinstance(entry, AuditOnly) and entry.undecodable:
-                index = index_of_error.setdefault((entry.reason, entry.detail), index)
-            if index == len(committed):
-                committed.append(entry)
-            elif isinstance(first := committed[index], AuditOnly):
-                committed[index] = replace(first, occurrences=first.occurrences + 1)
-            indexes.append(index)
-        verdicts = await self._committer.commit(committed)
-        for entry, verdict in zip(committed, verdicts, strict=True):
-            self._on_verdict(entry, verdict)
-        return [verdicts[index] for index in indexes]
-
-    def _on_verdict(self, entry: Entry, verdict: Verdict) -> None:
-        self._presence.on_verdict(entry.caller, entry.project, verdict)
-        if isinstance(verdict, Refusal) and verdict.reason is Reason.UNAVAILABLE and isinstance(entry, Arrival):
-            # A restore may have given the device another stream id.
-            self._signers.discard((entry.caller.tenant, entry.caller.device or "", entry.project, entry.keyid))
-
-    def _charge_size(self, caller: Caller, body: bytes) -> None:
-        if extra_permits := len(body) // BYTES_PER_EXTRA_PERMIT:
-            self.limiter.charge(caller_key(caller), extra_permits)
-
-    def _run_charged[T](self, caller: Caller, check: Callable[..., T], *arguments: object) -> T:
-        """Run a check and charge the caller for its CPU time, which can far exceed what the size suggests."""
-        began_s = time.thread_time()
-        try:
-            return check(*arguments)
-        finally:  # The context manager `charging_cpu` would cost more than most checks.
-            if permits := int((time.thread_time() - began_s) / CPU_S_PER_PERMIT):
-                self.limiter.charge(caller_key(caller), permits)
-
     async def _find_signer(self, caller: Caller, project: str, keyid: str) -> Signer:
         """Look up the key and the stream, only within the caller's tenant and device."""
         device = caller.device or ""
@@ -295,6 +257,13 @@ class Inbox:
                 raise Refused(Reason.KEY_UNKNOWN, "this device has no such key in this project")
             self._signers.put(scope, signer)
         return signer
+
+    def _verify(self, signer: Signer, envelope: Envelope) -> bool:
+        began_s = time.perf_counter()
+        is_valid = ed25519.verify(signer.public_key, envelope.signed_bytes, envelope.signature)
+        self.verified += 1
+        self.verified_s += time.perf_counter() - began_s
+        return is_valid
 
     async def _check_kind(
         self, caller: Caller, parsed: ParsedPayload, name: str, read_kinds: dict[str, Kinds], *, is_large: bool
@@ -343,12 +312,30 @@ class Inbox:
         if key != RESULT_KEY_PREFIX + identity.hex():
             raise Refused(Reason.PAYLOAD_INVALID, "$.idempotencyKey must be `result:` and the command's event identity")
 
-    def _verify(self, signer: Signer, envelope: Envelope) -> bool:
-        began_s = time.perf_counter()
-        is_valid = ed25519.verify(signer.public_key, envelope.signed_bytes, envelope.signature)
-        self.verified += 1
-        self.verified_s += time.perf_counter() - began_s
-        return is_valid
+    async def _commit_batch(self, entries: list[Entry]) -> list[Verdict]:
+        """Commit the entries and return their verdicts. Undecodable lines with the same error share an audit event."""
+        committed: list[Entry] = []
+        index_of_error: dict[tuple[Reason, str], int] = {}
+        indexes: list[int] = []
+        for entry in entries:
+            index = len(committed)
+            if isinstance(entry, AuditOnly) and entry.undecodable:
+                index = index_of_error.setdefault((entry.reason, entry.detail), index)
+            if index == len(committed):
+                committed.append(entry)
+            elif isinstance(first := committed[index], AuditOnly):
+                committed[index] = replace(first, occurrences=first.occurrences + 1)
+            indexes.append(index)
+        verdicts = await self._committer.commit(committed)
+        for entry, verdict in zip(committed, verdicts, strict=True):
+            self._on_verdict(entry, verdict)
+        return [verdicts[index] for index in indexes]
+
+    def _on_verdict(self, entry: Entry, verdict: Verdict) -> None:
+        self._presence.on_verdict(entry.caller, entry.project, verdict)
+        if isinstance(verdict, Refusal) and verdict.reason is Reason.UNAVAILABLE and isinstance(entry, Arrival):
+            # A restore may have given the device another stream id.
+            self._signers.discard((entry.caller.tenant, entry.caller.device or "", entry.project, entry.keyid))
 
     def _take_permits(self, caller: Caller, permits: int) -> None:
         quota = self.limiter.take(caller_key(caller), permits)
@@ -357,6 +344,19 @@ class Inbox:
             self.refusals.count(caller, limited.reason, limited.correlation_id, action=ENVELOPE)
             limited.audited = True
             raise limited
+
+    def _charge_size(self, caller: Caller, body: bytes) -> None:
+        if extra_permits := len(body) // BYTES_PER_EXTRA_PERMIT:
+            self.limiter.charge(caller_key(caller), extra_permits)
+
+    def _run_charged[T](self, caller: Caller, check: Callable[..., T], *arguments: object) -> T:
+        """Run a check and charge the caller for its CPU time, which can far exceed what the size suggests."""
+        began_s = time.thread_time()
+        try:
+            return check(*arguments)
+        finally:  # The context manager `charging_cpu` would cost more than most checks.
+            if permits := int((time.thread_time() - began_s) / CPU_S_PER_PERMIT):
+                self.limiter.charge(caller_key(caller), permits)
 
 
 def split_lines(body: bytes) -> list[bytes]:
