@@ -85,11 +85,12 @@ def test_a_proxy_gets_more_time_after_a_tunnel_has_timed_out(
         with two_addresses.wrap_socket(connection, server_side=True) as secured:
             responding(answer("200 OK", b"{}"))(secured)
 
-    with listening(script) as port, closing(HttpClient(Session("https://two.example"))) as client:
+    session = Session("https://two.example")
+    with listening(script) as port, closing(HttpClient(session)) as first, closing(HttpClient(session)) as second:
         monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{port}")
         with pytest.raises(Unreachable, match=r"did not connect to two\.example:443 in time.*each address"):
-            client.get("/")
-        assert client.get("/").read(dict[str, int]) == {}
+            first.get("/")
+        assert second.get("/").read(dict[str, int]) == {}
 
 
 def test_a_refused_tunnel_closes_the_idle_connections_of_its_session(monkeypatch: pytest.MonkeyPatch):

@@ -164,7 +164,6 @@ class Connection:
         self._group = group
         self._awake_s = 0.0  # When a thread last watched a deadline. Between requests, the end of the latest one.
         self._url = ""
-        self._is_tunnel_slow = False  # Whether the latest tunnel took longer than HANDSHAKE_TIMEOUT_S.
         self._requests = 0  # On the current socket.
         self._max_requests, self._limited_until_s = 0, 0.0
         self.addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
@@ -451,14 +450,16 @@ class Connection:
 
     def _open_tunnel(self, proxy: SplitResult, target: str) -> socket.socket:
         request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{format_proxy_login(proxy)}\r\n"
-        extra_s = min(SLOW_TUNNEL_EXTRA_S, self.max_extra_s) if self._is_tunnel_slow else 0.0
+        route = (proxy.hostname, proxy.port, target)
+        extra_s = min(SLOW_TUNNEL_EXTRA_S, self.max_extra_s) if route in _slow_tunnels else 0.0
         try:
             sock = self._open_socket(proxy.hostname or "", proxy.port or http.client.HTTP_PORT)
             slow_after_s = time.monotonic() + HANDSHAKE_TIMEOUT_S
             with self.deadline(HANDSHAKE_TIMEOUT_S + extra_s), _FinalResponse(sock, method="CONNECT") as response:
                 sock.sendall(request.encode())
                 response.begin()
-                self._is_tunnel_slow = time.monotonic() > slow_after_s
+                if time.monotonic() < slow_after_s:
+                    _slow_tunnels.discard(route)
                 if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
                     remedy = (
                         "put a valid login into HTTPS_PROXY: write USER:PASSWORD@ before the host."
@@ -477,7 +478,7 @@ class Connection:
             if _is_from_this_process(error):
                 raise
             if self._socket and isinstance(error, TimeoutError):
-                self._is_tunnel_slow = True
+                _slow_tunnels.add(route)
                 problem = f"the proxy {proxy.hostname} did not connect to {target} in time"
                 raise _proxy_error(problem, "check the proxy, and that it can reach each address of the host") from None
             problem = f"the proxy {proxy.hostname} cannot be used: {_describe(error)}"
@@ -495,6 +496,7 @@ class Connection:
 
 
 _handshakes: Final = list[_Handshake]()  # Oldest first.
+_slow_tunnels: Final = set[tuple[object, ...]]()  # The routes on which the latest tunnel was slow.
 _last_lookups: Final = dict[tuple[str, int], _Targets]()
 
 
