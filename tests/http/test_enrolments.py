@@ -146,11 +146,23 @@ def test_failed_enrolments_are_limited_per_peer(site: Site) -> None:
 def test_reusing_a_code_consumes_a_permit(site: Site) -> None:
     """Otherwise a used code and its key could create unlimited credentials until the code expires."""
     document = wanted(invite(site, "greedy"), "greedy", ed25519.generate())
-    assert enrol(site, document, peer="192.0.2.6").status == 200
     answers = [enrol(site, document, peer="192.0.2.6") for _ in range(BURST + 1)]
     assert [answer.status for answer in answers] == [200] * BURST + [429]
     assert answers[-1].reason == "peer_rate_limited"
     assert enrol(site, wanted(invite(site, "modest"), "modest", ed25519.generate()), peer="192.0.2.6").status == 200
+
+
+@pytest.mark.parametrize(("projects", "statuses"), [(1, [200] * BURST + [429]), (10 * BURST, [200, 429])])
+def test_each_device_of_a_fleet_code_pays_for_its_projects(site: Site, projects: int, statuses: list[int]) -> None:
+    """Regression: a first use was free, so one fleet code could write megabytes per second."""
+    code, names = f"psf_{projects:043}", [f"fleet-{projects}-{number}" for number in range(projects)]
+    with as_owner(site.access) as owner:
+        owner.execute("INSERT INTO projects (tenant, project) SELECT 'acme', unnest(%s::text[])", [names])
+        insert = "INSERT INTO fleet_codes VALUES ('acme', %s, %s, %s, 100, 0, '2100-01-01')"
+        owner.execute(insert, [names[0], hashlib.sha256(code.encode()).digest(), names])
+    devices = [f"kiosk-{projects}-{number}" for number in range(len(statuses))]
+    documents = [wanted(code, device, ed25519.generate()) | {"device": device} for device in devices]
+    assert [enrol(site, each, peer="192.0.2.22").status for each in documents] == statuses
 
 
 def test_an_abandoned_enrolment_pays_for_its_projects(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

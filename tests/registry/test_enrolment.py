@@ -182,7 +182,7 @@ async def test_retries_are_limited_for_each_code(applicant: Applicant, monkeypat
     monkeypatch.setattr("postseal.registry.enrolment.MAX_REPEATS", 1)
     for adds_key in (False, True):
         code = await invited(applicant, adds_key=adds_key)
-        assert [(await applicant.send(code)).again for _ in range(2)] == [False, True]
+        assert len({(await applicant.send(code)).credential for _ in range(2)}) == 2
         await applicant.assert_refused(code)
 
 

@@ -1,6 +1,5 @@
 """Endpoints for devices: enrolment, renewals, reports, and the tenant's public signing keys."""
 
-import asyncio
 import time
 from typing import Annotated, Literal
 from uuid import UUID
@@ -41,7 +40,7 @@ from postseal.wire.proofs import recovery_code
 from postseal.wire.report import FAULT_PATH, MAX_REPORT_BYTES, REPORT_PATH, DeviceReport, FaultReport, ReportReceipt
 
 MAX_ENROLMENT_BYTES = 4096
-PROJECTS_PER_PERMIT = 10  # For an enrolment whose client has left.
+PROJECTS_PER_PERMIT = 10  # For an enrolment.
 RATE = Rate(per_s=0.1, burst=60)
 """Renewals per device. The rate is low because each renewal adds a credential or a key, and an audit event."""
 REPORT_RATE = Rate(per_s=1, burst=60)
@@ -221,8 +220,7 @@ class DeviceEndpoints:
         public_key, proof = decode_base64url(body.public_key, "publicKey"), decode_base64url(body.proof, "proof")
         digest, name = code_hash(body.code), body.device or None
         tenant = await enrolment.find_tenant(self._service.admin, body.code, public_key, proof, name)
-        # A valid proof costs a transaction, and a reused code also writes rows. So every attempt takes one of the
-        # peer's permits first. The permit is refunded only after an outage or the first use of a code.
+        # Every attempt takes one of the peer's permits first. Each code has its own permits once its proof is valid.
         charged = await authenticator.charge(request.peer, proven=digest.hex() if digest and tenant else "")
         projects: list[str] = []
         try:
@@ -238,14 +236,11 @@ class DeviceEndpoints:
                 name=name,
                 on_register=projects.extend,
             )
-        except asyncio.CancelledError:  # The rollback leaves the code unused, so only permits limit this work.
-            authenticator.limiter.charge(charged, len(projects) // PROJECTS_PER_PERMIT)
-            raise
         except Unavailable:
             authenticator.refund(charged)
             raise
-        if not enrolled.again:
-            authenticator.refund(charged)
+        finally:  # An enrolment that is rolled back has also written its rows.
+            authenticator.limiter.charge(charged, len(projects) // PROJECTS_PER_PERMIT)
         device = EnrolledDevice(
             tenant=enrolled.tenant,
             tenant_created_at_us=enrolled.tenant_created_at_us,

@@ -37,8 +37,6 @@ class Enrolled:
     keyid: str
     credential: str = field(repr=False)
     expires_at: datetime
-    again: bool
-    """Whether the code was spent before."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +189,7 @@ async def enrol(
         detail = {"credentialId": new_id, "addsKey": invitation.adds_key, "again": is_repeat}
         await _audit(connection, caller, "device.enrol", keyid=keyid, projects=projects, **detail)
         [created_at_us] = await (await connection.execute(TENANT_CREATED_AT_US, [tenant])).fetchone() or _refuse()
-        return Enrolled(tenant, created_at_us, device, projects, keyid, token.reveal(), expires_at, is_repeat)
+        return Enrolled(tenant, created_at_us, device, projects, keyid, token.reveal(), expires_at)
 
     return await database.transact(work, tenant=tenant)
 
