@@ -8,6 +8,7 @@ import tracemalloc
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -210,14 +211,27 @@ async def test_anonymous_responses_take_turns_by_peer_and_probes_pass_a_flood(
     assert answered.index((last, last_path)) <= 2
 
 
-def build_request(app: App, path: str, credential: str) -> Request:
+def build_request(app: App, path: str, credential: str, method: str = "GET") -> Request:
     headers = [(b"authorization", f"Bearer {credential}".encode())]
-    scope = {"method": "GET", "path": path, "raw_path": path.encode(), "query_string": b"", "headers": headers}
+    scope = {"method": method, "path": path, "raw_path": path.encode(), "query_string": b"", "headers": headers}
     return Request(scope | {"client": ("192.0.2.1", 0)}, asyncio.Queue[Message]().get, app.proxies, app.budget, None)
 
 
 async def call(app: App, path: str, credential: str) -> int:
     return (await app.respond(build_request(app, path, credential))).status
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("free_mib", "limit_mib", "status"), [(33, 64, 401), (31, 64, 503), (129, 10_000, 401)])
+async def test_only_reads_continue_once_the_disks_reserve_runs_out(
+    access: Access, free_mib: int, limit_mib: int, status: int
+) -> None:
+    """Regression: enrolments and new subscriptions used up the reserve, and PostgreSQL crashed."""
+    disk = Mock(has_room=False, free_bytes=free_mib << 20, min_free_bytes=limit_mib << 20)
+    async with running_service(Settings(), replace(access, disk=disk)) as service:
+        app, path = App(service), "/v1/projects/apollo/subscriptions/new"
+        assert (await app.respond(build_request(app, path, "guess", "PUT"))).status == status
+        assert await call(app, path, "guess") == 401
 
 
 @pytest.mark.anyio

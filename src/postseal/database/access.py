@@ -70,6 +70,8 @@ MAX_LOCKS_PER_LOGIN = 10_000
 """About a third of the embedded database's lock table."""
 GATE_VALID_S = 2.0
 DISK_FULL = "the database's disk is almost full: writes are refused until it has space and inodes"
+LAST_RESERVE_BYTES = 128 * MIB
+"""Room for PostgreSQL's own writes. The reserve is at most half of `min_free_disk_mb`."""
 UNSAFE_WRITE = "the database could lose or duplicate this write: see `durability_problem` in the log"
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
@@ -117,8 +119,8 @@ class WriteGate:
     """Stops new events and deliveries while the disk is almost full, or the database could lose or duplicate them.
 
     The service calls `check` regularly. The outbox relay and commands call `refresh` before they write.
-    Other writes continue. Refusing a revocation would leave a key valid, and refusing a settlement would repeat a
-    delivery.
+    Other writes continue until `require_reserve` fails. Refusing a revocation would leave a key valid, and refusing a
+    settlement would repeat a delivery.
     """
 
     def __init__(self, disk: Disk | None = None) -> None:
@@ -138,6 +140,11 @@ class WriteGate:
         """Raise WritesRefused if writes are refused."""
         if blocker := self.find_blocker():
             raise WritesRefused(blocker)
+
+    def require_reserve(self) -> None:
+        """Raise WritesRefused if the disk is so full that any write could crash the embedded database."""
+        if (disk := self._disk) and disk.free_bytes < min(disk.min_free_bytes // 2, LAST_RESERVE_BYTES):
+            raise WritesRefused(DISK_FULL)
 
     def is_disk_low(self) -> bool:
         """Whether the embedded database's disk has less than twice the space at which writes stop."""
