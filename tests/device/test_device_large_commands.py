@@ -85,10 +85,7 @@ def test_the_download_of_a_large_command_delays_no_other_project(
 
 
 @pytest.mark.usefixtures("small_claims")
-@pytest.mark.parametrize(
-    ("projects", "earlier"),
-    [(("apollo",), None), (PROJECTS, None), (PROJECTS, "handler_failed"), (PROJECTS, "command_blocked")],
-)
+@pytest.mark.parametrize("earlier", [None, "handler_failed", "command_blocked"])
 def test_a_slow_download_is_reported_until_it_ends(
     plane: Plane, device: Device, proxy: Proxy, caplog: pytest.LogCaptureFixture, earlier: str | None
 ):
@@ -114,6 +111,22 @@ def test_a_slow_download_is_reported_until_it_ends(
                 may_end.set()
             until(lambda: plane.states("sensor") == ["delivered"])
     assert at_start == []
+
+
+@pytest.mark.parametrize("projects", [("apollo",)])
+@pytest.mark.usefixtures("small_claims")
+def test_a_device_with_one_project_gets_a_large_command_in_one_request(plane: Plane, device: Device, proxy: Proxy):
+    """Regression: a rate limit admitted the claim of each short run, but never the download."""
+    requests = list[bytes]()
+
+    def record(request: bytes, response: bytes) -> bytes:
+        requests.append(request)
+        return response
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(record), device.connected(print):
+        until(lambda: plane.states("sensor") == ["delivered"])
+    assert not any(b'"only":["apollo"]' in request for request in requests)
 
 
 @pytest.mark.usefixtures("small_claims", "unordered")

@@ -302,10 +302,9 @@ class Receiver:
         if call.has_threads:
             selection["maxBytes"] = self._claims.max_bytes
         # A rate limit might admit the claim, but not the download.
-        if uptime_s() > self._http.session.throttled_s + SHORT_POLLS_S:
+        if len(streams) > 1 and uptime_s() > self._http.session.throttled_s + SHORT_POLLS_S:
             # An earlier run has abandoned its claim, perhaps because one project's command hangs. So omit them all.
-            may_hang = len(streams) > 1 and call.handler is not None and not self._has_received
-            if may_hang and self._conditions.get("claiming"):
+            if call.handler is not None and not self._has_received and self._conditions.get("claiming"):
                 selection |= {"omitLarge": True, "maxBytes": 1}
             elif call.has_threads:
                 selection["omitLarge"] = True
