@@ -145,6 +145,7 @@ def _create_handler() -> logging.Handler:
 def configure(level: str) -> None:
     """Log events at `level` (debug, info, warning or error) and above."""
     threshold = logging.getLevelNamesMapping()[level.upper()]
+    traceback.format_exception(Exception())  # The first call imports a module. Later, no descriptor may be free.
     structlog.configure(
         processors=[*_PRE_CHAIN, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
         wrapper_class=structlog.make_filtering_bound_logger(threshold),

@@ -12,7 +12,6 @@ import resource
 import signal
 import sys
 import time
-import traceback
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -259,7 +258,6 @@ def _collect_regularly(full_due_s: float) -> None:
 
 def allow_open_files(count: int) -> None:
     """Raise the soft limit on open files to `count`, or to the hard limit if that is lower."""
-    traceback.format_exception(Exception())  # The first call imports a module. Later, no descriptor may be free.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:

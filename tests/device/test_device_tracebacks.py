@@ -15,7 +15,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from plane import PROJECT, Plane, beat, send, set_url
+from plane import PROJECT, Plane, beat, run_program, send, set_url
 
 from ports import free_port
 from postseal.consumer import AsyncCommands, AsyncFeed, Commands, Feed, Trimmed
@@ -242,3 +242,16 @@ def test_an_exit_for_the_main_greenlet_holds_no_credential(device: Device, monke
     monkeypatch.setattr("http.client.HTTPConnection.putheader", Mock(side_effect=KeyboardInterrupt))
     system.start_timer(0, device._workers.down.get, "/").join()
     assert read_identity(device._store).credential not in show_locals(gevent.kill.call_args.args[1])
+
+
+def test_a_traceback_after_a_sync_needs_no_free_descriptor(home: Path):
+    """Regression: on Python 3.15, a device that only sends lost the log of an internal error."""
+    code = """
+import logging, resource
+with Device(home) as device:
+    device.sync()
+logging.basicConfig(stream=sys.stdout)
+resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+logging.error("failed", exc_info=ValueError("the cause"))
+"""
+    assert "the cause" in run_program(home, code)

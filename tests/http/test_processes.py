@@ -354,7 +354,7 @@ def test_a_child_that_ends_before_it_gets_its_settings_is_a_failed_start() -> No
     "setup",
     [
         "from postseal.device import client; client.load_lazy_modules()",
-        "from postseal import logs, process; logs.configure('info'); process.allow_open_files(1)",
+        "from postseal import logs; logs.configure('info')",
     ],
 )
 def test_a_traceback_is_logged_without_a_free_descriptor(setup: str) -> None:

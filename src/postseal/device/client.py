@@ -209,6 +209,8 @@ class Device:
         If the device is known to be retired or its key is refused, `blocked` also has the projects without events.
         """
         require_seconds(retry_for_s=retry_for_s)
+        with suppress(OSError):  # The sync reports a lack of descriptors.
+            load_lazy_modules()
         with suppress(HomeUnusable, OutboxFull):  # The sync reports these.
             read_identity(self._store)  # Raises NotEnrolled. A sync would not, if the home has no projects.
         try:
