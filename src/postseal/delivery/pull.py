@@ -65,7 +65,7 @@ LOCK_NUMBER: LiteralString = HIGHEST_NUMBER + "FOR SHARE"
 LEFT_PROJECTS: LiteralString = """
 SELECT unnest(left_projects) FROM devices WHERE tenant = %(tenant)s AND device = %(device)s
 """
-# The leases with a given token. Only a lease has a token. A condition on the stage would let the planner scan them all.
+# The leases with a given token. A condition on the stage would let the planner scan all leases of the stream.
 # A client may use one token for thousands of leases, so only the latest ones are joined.
 _LEASED: LiteralString = """unnest(%(streams)s::bigint[]) AS w (stream)
 CROSS JOIN LATERAL (

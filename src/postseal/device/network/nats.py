@@ -120,7 +120,7 @@ class NatsClient(HttpClient):
             except _NotStored:
                 response = super()._exchange(method, url, path, body, headers, wait_s)
                 if not (response.problem or UNAVAILABLE in response.body):  # Otherwise HTTP fails too.
-                    self._fallback.on_failure("a service process could not store a batch: check each one's /readyz")
+                    self._fallback.on_failure("the service could not store a batch: check /readyz of each process")
                 return response
             except Exception as error:  # noqa: BLE001 - HTTP does not depend on the broker
                 if self.connection.aborted.is_set():

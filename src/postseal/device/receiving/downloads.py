@@ -47,7 +47,7 @@ class Downloads:
         """Return the commands, or None if there are none now. Raises Unreachable if the download must be repeated."""
         first = download.first
         project, subject = first.project, f"commands of {first.project}"
-        # After a lost claim or a stopped run, report the download first, because this run may end in it too.
+        # After a lost claim or a stopped run, report the download before it starts. This run may be killed during it.
         is_routine = download.claim.is_harmless and not self._conditions.get("claiming")
         if not ((earlier := self._conditions.get(subject)) or is_routine):
             text, delivery = f"a command has not arrived yet: {first}", str(first.delivery)

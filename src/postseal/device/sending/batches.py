@@ -90,7 +90,7 @@ def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float
     verdicts = response.read_lines(Verdict, len(events), matches)
     if all(each.reason == Reason.UNAVAILABLE for each in verdicts):  # The status is 200 even if nothing can commit.
         http.failover.on_response(Reason.UNAVAILABLE)
-    return verdicts, response.now_ms or MAX_INTEGER  # `Outbox.prune` corrects this once the time is known.
+    return verdicts, response.now_ms or MAX_INTEGER  # `Outbox.prune` replaces MAX_INTEGER once it has a `Date`.
 
 
 @dataclass(slots=True)

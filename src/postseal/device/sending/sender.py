@@ -128,7 +128,7 @@ class SyncReport:
     filled: int = 0  # Missing on both sides, and replaced by heartbeats.
     pending: int = 0
     blocked: dict[str, str] = field(default_factory=dict[str, str])  # The reason, by project.
-    has_running_upkeep = False  # The upkeep can queue events until `close`. This is no result, and so no field.
+    has_running_upkeep = False  # The upkeep can queue events until `close`. Not a field, so that JSON omits it.
 
     @property
     def settled(self) -> int:
