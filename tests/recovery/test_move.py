@@ -739,6 +739,20 @@ async def test_an_outage_of_the_source_delays_no_alert_of_the_targets_tenants(ce
         assert owner.execute(alerts.COPY_OUTAGE).rowcount == 0
 
 
+@pytest.mark.parametrize("abort", [False, True])
+@pytest.mark.parametrize("paused_s", [10, 600])
+async def test_a_long_pause_counts_as_an_outage_for_the_tenants_alerts(cells: Cells, paused_s: int, *, abort: bool):
+    """Regression: devices whose syncs the service had refused were reported as silent."""
+    execute(cells.source, alerts.CREATE_FEEDS)
+    execute(cells.source, f"UPDATE alert_feeds SET evaluated_at = now() - interval '{paused_s} s'")  # noqa: S608 - a number
+    await cells.stop_at("paused")
+    await cells.move(abort=abort)
+    with as_owner(cells.source if abort else cells.target) as owner:
+        resumed = owner.execute("SELECT isfinite(resumed_at) FROM alert_feeds WHERE tenant = 'acme'").fetchone()
+        assert resumed == (paused_s == 600,)
+        assert owner.execute(alerts.COPY_OUTAGE).rowcount == 0
+
+
 async def test_a_nonce_stays_used_after_a_move(cells: Cells) -> None:
     async def place(access: Access, hold: str) -> None:
         async with running_service(cells.settings, access) as service:

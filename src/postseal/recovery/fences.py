@@ -55,7 +55,15 @@ ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move,
 TOUCH_LOGINS: LiteralString = """
 UPDATE enqueue_logins SET projects = projects WHERE tenant = %(tenant)s AND tenant IN (SELECT tenant FROM fences)
 """
-DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
+# A long pause counts as an outage, so that devices get time to return before they are reported as silent.
+# `alerts.COPY_OUTAGE` would apply a more recent time to all tenants.
+DELETE_FENCE: LiteralString = """
+WITH resumed AS (
+    UPDATE alert_feeds SET resumed_at = greatest(resumed_at, now() - interval '5 minutes')
+    WHERE tenant = %(tenant)s AND evaluated_at < now() - interval '130 seconds'
+)
+DELETE FROM fences WHERE tenant = %(tenant)s
+"""
 # Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.
 END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
 FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
