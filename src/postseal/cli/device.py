@@ -71,7 +71,7 @@ def enroll(
 
     with explaining_interruption(lambda: say(advice) if advice else None):
         enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
-        del enrolled["again"], enrolled["tenantCreatedAtUs"]  # Only a device that enrols itself needs them.
+        del enrolled["tenantCreatedAtUs"]  # Only a device that enrols itself needs it.
         advice = describe_change(enrolled, has_secret=True)
         with output_errors(advice):
             session.print(enrolled)
