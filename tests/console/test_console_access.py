@@ -135,6 +135,17 @@ def test_a_failed_sign_out_says_that_the_session_remains(site: ConsoleSite, monk
     assert "may still be signed in" in visitor.post("/sign-out").text
 
 
+def test_a_full_disk_refuses_only_operations(site: ConsoleSite, bare: Tenant, monkeypatch: pytest.MonkeyPatch):
+    """Regression: nobody could sign in or out, and the browser got JSON instead of a page."""
+    disk = Mock(has_room=False, free_bytes=0, min_free_bytes=64 << 20)
+    monkeypatch.setattr(site.service.outbox.gate, "_disk", disk)
+    visitor = site.sign_in()
+    refused = visitor.post(bare.base + RETIRE)
+    assert (refused.status, refused.headers["Content-Type"][:9]) == (503, "text/html")
+    assert "almost full" in refused.text
+    assert visitor.post("/sign-out").status == 303
+
+
 def test_a_link_that_fails_in_an_outage_says_how_to_retry(site: ConsoleSite, monkeypatch: pytest.MonkeyPatch):
     """The page has neither the link's token nor a button that would send it again."""
     failing = Mock(side_effect=Unavailable("an outage"))

@@ -222,16 +222,28 @@ async def call(app: App, path: str, credential: str) -> int:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(("free_mib", "limit_mib", "status"), [(33, 64, 401), (31, 64, 503), (129, 10_000, 401)])
+@pytest.mark.parametrize(("free_mib", "limit_mib", "status"), [(33, 64, 403), (31, 64, 503), (129, 10_000, 403)])
 async def test_only_reads_continue_once_the_disks_reserve_runs_out(
     access: Access, free_mib: int, limit_mib: int, status: int
 ) -> None:
     """Regression: enrolments and new subscriptions used up the reserve, and PostgreSQL crashed."""
+    credential = enrol(access).token.reveal()
     disk = Mock(has_room=False, free_bytes=free_mib << 20, min_free_bytes=limit_mib << 20)
     async with running_service(Settings(), replace(access, disk=disk)) as service:
         app, path = App(service), "/v1/projects/apollo/subscriptions/new"
-        assert (await app.respond(build_request(app, path, "guess", "PUT"))).status == status
-        assert await call(app, path, "guess") == 401
+        assert (await app.respond(build_request(app, path, credential, "PUT"))).status == status
+        assert await call(app, "/v1/keys", credential) == 200
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("path", ["/v1/enrolments", "/v1/device/recovery", "/v1/device/report"])
+async def test_a_device_is_seen_while_a_full_disk_refuses_it(access: Access, path: str) -> None:
+    """Regression: the whole fleet counted as silent, and its alerts used up the disk's reserve."""
+    credential, disk = enrol(access).token.reveal(), Mock(has_room=False, free_bytes=0, min_free_bytes=64 << 20)
+    async with running_service(Settings(), replace(access, disk=disk)) as service:
+        app = App(service)
+        assert (await app.respond(build_request(app, path, credential, "POST"))).status == 503
+        assert bool(service.presence._unwritten) == path.endswith("report")  # The other two are anonymous.
 
 
 @pytest.mark.anyio

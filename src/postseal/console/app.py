@@ -205,6 +205,7 @@ class Console:
     async def _read_operation(self, request: Request, visit: Visit) -> bytes:
         """Read an operation's form. The form can be large, so every check that does not need it comes first."""
         forms.find_operation(visit, request.path["operation"])
+        self._service.outbox.gate.require_reserve()
         body = await request.read_body(FORM, LARGE_BODY_BYTES)
         if not request.declared_bytes:
             self._charge(request, body)

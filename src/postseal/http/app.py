@@ -6,7 +6,7 @@ Paths are matched as sent, without normalisation. A path with a percent sign, an
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from http import HTTPStatus
@@ -21,7 +21,6 @@ from starlette.routing import compile_path
 
 from postseal import correlation, tracing
 from postseal.correlation import new_correlation_id
-from postseal.database.access import WriteGate
 from postseal.database.pool import ADVICE, UNUSABLE
 from postseal.errors import UNKNOWN_PATH, Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
@@ -53,7 +52,7 @@ _log = structlog.get_logger("postseal.http")
 
 
 def _api_routes(service: Service, refusals: Refusals) -> list[Route]:
-    router = Router(service.authenticator, service.ingest)
+    router = Router(service.authenticator, service.ingest, service.outbox.gate)
     routes = [
         *DeviceEndpoints(service).routes(router),
         *EnvelopeEndpoints(service, refusals).routes(),
@@ -77,11 +76,6 @@ async def _wait_as_anonymous(request: Request) -> None:
         await wait_in_line(f"peer {peer_key(request.peer)}", "all anonymous")
 
 
-def _handle_write(gate: WriteGate, handle: Handler, request: Request) -> Awaitable[Response]:
-    gate.require_reserve()
-    return handle(request)
-
-
 class App:
     """Serves the HTTP API, or else the console's `routes`. Raises StartupError for an invalid setting."""
 
@@ -96,11 +90,8 @@ class App:
         self._on_seen = service.presence.on_seen
         paths: dict[str, dict[str, Handler]] = {}
         for route in routes or _api_routes(service, refusals):
-            handlers = paths.setdefault(route.path, {})
-            if route.method == "GET":
-                handlers["GET"] = handlers["HEAD"] = route.handle
-            else:
-                handlers[route.method] = partial(_handle_write, service.outbox.gate, route.handle)
+            for method in ("GET", "HEAD") if route.method == "GET" else (route.method,):
+                paths.setdefault(route.path, {})[method] = route.handle
         self._exact = {path.encode(): handlers for path, handlers in paths.items() if "{" not in path}
         self._patterns = [(path, compile_path(path)[0], handlers) for path, handlers in paths.items() if "{" in path]
 

@@ -335,6 +335,7 @@ class DeviceEndpoints:
         return await self._keysets.of(request.caller.tenant)
 
     async def _read_anonymous[B](self, request: Request, schema: type[B]) -> B:
+        self._service.outbox.gate.require_reserve()
         try:
             return decode_body(await request.read_body(JSON, MAX_ENROLMENT_BYTES), schema)
         except Refused:

@@ -18,6 +18,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.inspect import IntType, ListType
 from starlette.datastructures import Headers, QueryParams
 
+from postseal.database.access import WriteGate
 from postseal.database.pool import Database
 from postseal.errors import INVALID_JSON, Reason, Refused
 from postseal.http.request import Request
@@ -159,6 +160,7 @@ class Router:
 
     authenticator: Authenticator
     database: Database
+    gate: WriteGate
 
     def route[Q: Struct, B](
         self,
@@ -206,6 +208,8 @@ class Router:
     ) -> ApiRequest[Q, Any]:
         headers = Headers(scope=request.scope)
         caller = request.set_caller(await self.authenticator.identify(request.peer, request.credential))
+        if request.scope["method"] not in ("GET", "HEAD"):  # After authentication, so that a device counts as seen.
+            self.gate.require_reserve()
         matching = [body for body in bodies if body.content.media_type == request.media_type]
         body = next(iter(matching or bodies), None)  # Without a match, read_body refuses the media type.
         expected_bytes = min(request.declared_bytes, body.max_bytes if body else 0)
