@@ -77,7 +77,7 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         _meta("Envelopes per device, including refusals. Claims have a separate limit of this size", gt=0, le=1e6),
     ] = 500.0
     sync_burst: Annotated[int, _meta("Burst size for `sync_permits_per_s`", ge=100, le=MAX_BURST)] = 5000
-    peer_permits_per_s: Annotated[float, _meta("Failed authentications per network peer", gt=0, le=1e6)] = 20.0
+    peer_permits_per_s: Annotated[float, _meta("Failed authentications or enrolments per peer", gt=0, le=1e6)] = 20.0
     peer_burst: Annotated[int, _meta("Burst size for `peer_permits_per_s`", ge=1, le=MAX_BURST)] = 200
     receive_deadline_s: Annotated[float, _meta("Time limit for receiving a whole request", gt=0, le=600)] = 15.0
     max_pending_body_bytes: Annotated[
