@@ -127,6 +127,27 @@ def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Pla
     assert device.status().conditions == []
 
 
+def test_a_command_that_expires_in_a_lost_claim_does_not_hold_up_the_next(plane: Plane, device: Device):
+    """Regression: the renewal did not list the expired command, so nobody released its lease."""
+    is_down, sent, handled = True, list[bytes](), list[Command]()
+
+    def fail(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        sent.extend([request] if b"/claim" in request else [])
+        return UNAVAILABLE if is_down and sent else response
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, fail)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            device.receive(handled.append)
+        plane.query("UPDATE queue SET expires_at = now(), due_at = now() + interval '1 hour' WHERE tenant = %s")
+        plane.deliver("sensor")
+        is_down = False
+        until(lambda: device.receive(handled.append).handled)
+    assert [command.sequence for command in handled] == [2]
+
+
 def test_claims_stay_small_with_the_most_projects(plane: Plane, device: Device):
     """Recoveries and renewals listed all projects. The service refused them, and the device never claimed again."""
     names = [f"p{number:062}" for number in range(1_000 - len(PROJECTS))]

@@ -96,8 +96,9 @@ FROM (
 ) AS found
 WHERE total_bytes <= %(max_bytes)s::bigint ORDER BY stream, sequence LIMIT %(limit)s
 """.replace("{leased}", _LEASED.format(condition="q.due_at > statement_timestamp()"))
-# A lease can be renewed even after its end, but not if the delivery has expired or was replaced. The rows are locked in
-# the same order as in a settlement, and the token is checked again under the lock.
+# A lease can be renewed even after its end. If the delivery has expired or was replaced, its lease is only listed until
+# it ends. The device then releases the lease, so that later deliveries need not wait.
+# The rows are locked in the same order as in a settlement, and the token is checked again under the lock.
 RENEW_LEASES: LiteralString = """
 WITH leased AS MATERIALIZED (
     SELECT l.tenant, l.stream, l.sequence, b.delivery, d.project FROM {leased}
@@ -105,11 +106,13 @@ WITH leased AS MATERIALIZED (
 ), owned AS MATERIALIZED (
     SELECT l.* FROM leased l
     JOIN queue q ON q.tenant = ANY (ARRAY[l.tenant]) AND q.stream = l.stream AND q.sequence = l.sequence
-    WHERE q.stage = 'leased' AND q.token = %(token)s AND q.expires_at <= statement_timestamp() IS NOT TRUE
+    WHERE q.stage = 'leased' AND q.token = %(token)s
+      AND (q.expires_at <= statement_timestamp() IS NOT TRUE OR q.due_at > statement_timestamp())
     ORDER BY l.stream, l.sequence LIMIT %(limit)s
     FOR NO KEY UPDATE OF q
 )
-UPDATE queue q SET due_at = clock_timestamp() + make_interval(secs => %(lease_s)s)
+UPDATE queue q SET due_at = CASE WHEN q.expires_at <= statement_timestamp() THEN q.due_at
+                                 ELSE clock_timestamp() + make_interval(secs => %(lease_s)s) END
 FROM owned m WHERE q.tenant = ANY (ARRAY[m.tenant]) AND q.stream = m.stream AND q.sequence = m.sequence
 RETURNING m.delivery::text, m.project, q.attempt
 """.replace("{leased}", _LEASED.format(condition="true"))
