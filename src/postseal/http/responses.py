@@ -45,7 +45,7 @@ _STATUS_AND_TITLE_OF_REASON = {
     Reason.BODY_TOO_LARGE: (413, "The body is too large"),
     Reason.REQUEST_TIMEOUT: (408, "The request did not arrive in time"),
     Reason.UNSUPPORTED_MEDIA_TYPE: (415, "The media type or content encoding is not supported"),
-    Reason.PEER_RATE_LIMITED: (429, "Too many unknown credentials from this address"),
+    Reason.PEER_RATE_LIMITED: (429, "Too many unknown credentials or enrolments from this address"),
     Reason.UNAUTHENTICATED: (401, "The credential is not valid"),
     Reason.SYNC_RATE_LIMITED: (429, "Too many requests from this caller"),
     Reason.ROLE_FORBIDDEN: (403, "The credential's role may not do this"),
