@@ -29,7 +29,7 @@ from postseal.database.data_dir import Home, open_home
 from postseal.database.embedded import Disk
 from postseal.database.postmaster import MIB, living_pid, server_lives
 from postseal.errors import StartupError, Unavailable
-from until import until
+from until import until, until_async
 
 pytestmark = pytest.mark.system
 
@@ -402,6 +402,20 @@ async def test_a_low_disk_rejects_envelopes_without_writing(folder: Path):
             await load.more_acknowledged()
             load.require_all_stored()
     assert [event for event in log.events() if event in {LOW, HAS_ROOM}] == [LOW, HAS_ROOM]
+
+
+@pytest.mark.anyio
+async def test_the_wal_is_limited_to_a_quarter_of_the_free_space(folder: Path):
+    """Regression: the sweep, or a first read of many events, filled the disk with WAL, and PostgreSQL crashed."""
+    if in_own_namespace(f"{__file__}::test_the_wal_is_limited_to_a_quarter_of_the_free_space"):
+        return
+    with small_disk(folder / "disk", 700) as mount:
+        put_made_home(mount / "home")
+        async with loaded_service(mount / "home", Log(), min_free_disk_mb=32) as (_, access):
+            with as_owner(access) as owner:
+                await until_async(lambda: owner.execute("SHOW max_wal_size").fetchone() == ("128MB",))
+                fill(mount, leave_mib=200)
+                await until_async(lambda: owner.execute("SHOW max_wal_size").fetchone() == ("32MB",))
 
 
 @pytest.mark.parametrize("can_copy", [True, False])

@@ -19,6 +19,7 @@ from typing import Any, LiteralString
 
 import psycopg
 import structlog
+from psycopg import sql
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.data_dir import Home, home_of, refuse_dangling_link
@@ -72,6 +73,8 @@ GATE_VALID_S = 2.0
 DISK_FULL = "the database's disk is almost full: writes are refused until it has space and inodes"
 LAST_RESERVE_BYTES = 128 * MIB
 """Room for PostgreSQL's own writes. The reserve is at most half of `min_free_disk_mb`."""
+WAL_SIZES_MIB = (2048, 1024, 512, 256, 128, 64, 32)
+"""The values of the embedded database's `max_wal_size`. PostgreSQL needs at least two segments of 16 MiB."""
 UNSAFE_WRITE = "the database could lose or duplicate this write: see `durability_problem` in the log"
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
@@ -336,6 +339,16 @@ CATALOG_ADVICE = (
 )
 
 
+async def _limit_wal(connection: Connection, disk: Disk) -> None:
+    """Keep `max_wal_size` within a quarter of the free space. Even reads and the sweep can write gigabytes of WAL."""
+    size_mib = next((each for each in WAL_SIZES_MIB if 4 * each * MIB <= disk.free_bytes), WAL_SIZES_MIB[-1])
+    if await _fetch(connection, "SELECT pg_size_bytes(current_setting('max_wal_size'))") != [(size_mib * MIB,)]:
+        change = sql.SQL("ALTER SYSTEM SET max_wal_size = {}").format(size_mib)
+        with suppress(psycopg.errors.DiskFull):
+            await within_deadline(connection, connection.execute(change), CHECK_DEADLINE_S)
+            await _fetch(connection, "SELECT pg_reload_conf()")
+
+
 class Reaper:
     """Terminates sessions whose client froze in a transaction. The transaction rolls back.
 
@@ -343,7 +356,7 @@ class Reaper:
     `transaction_timeout` exists only from version 17, and neither interrupts a write to a full Unix socket.
 
     Every role may inspect and terminate its own sessions, so the reaper needs no privilege. On the embedded database
-    it is a superuser, and also terminates applications' sessions that abuse locks.
+    it is a superuser. There it also terminates applications' sessions that abuse locks, and limits the WAL's size.
     """
 
     def __init__(self, access: Access, log: FilteringBoundLogger) -> None:
@@ -393,6 +406,8 @@ class Reaper:
         async with await connect(conninfo, prepare=self._access.disk is not None) as connection:
             while not (stop.is_set() or connection.is_superseded):
                 await self.check(connection, time.monotonic())
+                if self._access.disk is not None:
+                    await _limit_wal(connection, self._access.disk)
                 if await _fetch(connection, "SELECT true WHERE pg_is_in_recovery()"):
                     return  # A pooler keeps the connection open while its server becomes a standby.
                 stop.wait(CHECK_EVERY_S)  # This event loop has no other work.

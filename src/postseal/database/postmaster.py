@@ -68,7 +68,6 @@ SETTINGS = {
     "port": str(PORT),
     "password_encryption": "scram-sha-256",
     "max_connections": str(MAX_CONNECTIONS),
-    "max_wal_size": "2GB",
     # This keeps the statistics out of /dev/shm. At logout, systemd deletes files there, and new sessions then fail.
     "min_dynamic_shared_memory": "16MB",
     "timezone": "UTC",
