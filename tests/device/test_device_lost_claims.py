@@ -712,6 +712,15 @@ def test_a_command_that_arrives_after_its_lease_starts_if_the_lease_can_be_renew
     assert device.status().conditions == []
 
 
+def test_a_command_that_is_replaced_in_the_last_seconds_of_its_lease_does_not_start(plane: Plane, device: Device):
+    """Regression: the renewal listed the lease without restarting it, and the device assumed a new lease."""
+    replace = "UPDATE queue SET expires_at = 'epoch', due_at = now() + interval '1 hour' WHERE tenant = %s"
+    plane.deliver("sensor")
+    with outlasting_lease(plane, lambda: plane.query(replace)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print) == receive.ReceiveReport(deferred=1)
+
+
 @pytest.mark.parametrize(
     ("waited_s", "frozen_s", "expires_in_s", "expected"),
     [(0, 35, 25, 0), (0, 35, 3600, 1), (0, 300, 3600, 0), (30, 0, 25, 1)],

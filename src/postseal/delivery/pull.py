@@ -114,7 +114,7 @@ WITH leased AS MATERIALIZED (
 UPDATE queue q SET due_at = CASE WHEN q.expires_at <= statement_timestamp() THEN q.due_at
                                  ELSE clock_timestamp() + make_interval(secs => %(lease_s)s) END
 FROM owned m WHERE q.tenant = ANY (ARRAY[m.tenant]) AND q.stream = m.stream AND q.sequence = m.sequence
-RETURNING m.delivery::text, m.project, q.attempt
+RETURNING m.delivery::text, m.project, q.attempt, q.expires_at <= statement_timestamp() IS TRUE
 """.replace("{leased}", _LEASED.format(condition="true"))
 
 
@@ -272,12 +272,15 @@ class PullQueue:
 
         return await self._database.transact(read, tenant=caller.tenant)
 
-    async def renew_leases(self, caller: Caller, token: UUID) -> list[tuple[str, str, int]]:
-        """Restart the leases with this token. Return the delivery, project and attempt of each. Raises RateLimited."""
+    async def renew_leases(self, caller: Caller, token: UUID) -> list[tuple[str, str, int, bool]]:
+        """Restart the leases with this token, except those of expired deliveries. Raises RateLimited.
+
+        Return the delivery, project and attempt of each lease, and whether the delivery has expired.
+        """
         self._take_permit(caller)
         parameters = await self._lease_parameters(caller, token)
 
-        async def renew(connection: Connection) -> list[tuple[str, str, int]]:
+        async def renew(connection: Connection) -> list[tuple[str, str, int, bool]]:
             return await (await execute_indexed(connection, RENEW_LEASES, parameters)).fetchall()
 
         return await self._database.transact(renew, tenant=caller.tenant)

@@ -502,7 +502,7 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
 class OmittedDelivery(Struct, frozen=True):
     """A delivery that is leased with the claim's token, but whose envelope is not returned.
 
-    The claim either renewed the lease, or excluded the delivery with `skip`, `only`, `limit` or `omitLarge`.
+    The claim either was a renewal, or excluded the delivery with `skip`, `only`, `limit` or `omitLarge`.
     """
 
     delivery: str
@@ -517,6 +517,7 @@ class ClaimedDeliveries(Struct, frozen=True, rename="camel"):
     lease_s: Annotated[float, Meta(description="Lease duration in seconds, for devices whose clock is wrong.")]
     disabled: Annotated[list[str], Meta(description="Projects in which the device's destination is disabled.")]
     omitted: list[OmittedDelivery] | UnsetType = UNSET
+    expired: Annotated[list[OmittedDelivery], Meta(description="Leases that were not renewed.")] | UnsetType = UNSET
 
 
 class Settlement(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
@@ -611,10 +612,10 @@ class PullEndpoints:
                 await self._queue.delay_repeat(caller, claim.wait)
             raise
         if claim.renew:
-            renewed = await self._queue.renew_leases(caller, token) if token else []
-            return ClaimedDeliveries(
-                [], self._lease_s, destinations.disabled, [OmittedDelivery(*row) for row in renewed]
-            )
+            rows = await self._queue.renew_leases(caller, token) if token else []
+            renewed = [OmittedDelivery(*row[:3]) for row in rows if not row[3]]
+            expired = [OmittedDelivery(*row[:3]) for row in rows if row[3]]
+            return ClaimedDeliveries([], self._lease_s, destinations.disabled, renewed, expired or UNSET)
         if token and claim.release:
             await self._queue.renew_leases(caller, token)  # A lease that has run out would not be found.
             leases = [lease for lease, _ in await self._queue.find_leases(caller, token, with_answered=True)]

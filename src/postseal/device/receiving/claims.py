@@ -99,6 +99,7 @@ class Claim(msgspec.Struct, frozen=True, rename="camel"):
     lease_s: float  # Counted from the response, because the clocks may differ.
     disabled: tuple[str, ...] = ()
     omitted: tuple[Attempt, ...] = ()
+    expired: tuple[Attempt, ...] = ()  # A renewal has not restarted these leases. They still delay later commands.
     sent_s: float = 0.0  # When the service sent the response, by `uptime_s`. `_read_claim` sets it.
 
     @property
@@ -383,9 +384,9 @@ class Claims:
         if lost := self.lost:
             listing = lost.listing if lost.listing and uptime_s() < lost.listing.last_start_s else self._renew(lost)
             self.lost = self.unstarted = None
-            ends_s = listing.sent_s + listing.lease_s
-            counts = Counter(each.project for each in listing.omitted)
-            firsts = {each.project: each for each in reversed(listing.omitted)}
+            ends_s, leased = listing.sent_s + listing.lease_s, listing.omitted + listing.expired
+            counts = Counter(each.project for each in leased)
+            firsts = {each.project: each for each in reversed(leased)}
             found = {project: Download(lost, first, ends_s, counts[project]) for project, first in firsts.items()}
             self.downloads |= found
             if found:
