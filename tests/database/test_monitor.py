@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -227,9 +228,11 @@ async def test_a_failing_fsync_loses_nothing(folder: Path, home: Path, monkeypat
 
 
 @pytest.mark.anyio
-async def test_a_full_disk_loses_nothing(folder: Path):
+async def test_a_full_disk_loses_nothing(folder: Path, monkeypatch: pytest.MonkeyPatch):
     if in_own_namespace(f"{__file__}::test_a_full_disk_loses_nothing"):
         return
+    # With a small limit on the WAL, PostgreSQL can recover by itself, and the service then keeps running.
+    monkeypatch.setattr("postseal.database.access._limit_wal", AsyncMock())
 
     def use_up_wal(access: Access) -> None:
         switch = "PERFORM pg_switch_wal(), pg_logical_emit_message(true, 'test', 'x')"
