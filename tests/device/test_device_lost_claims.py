@@ -128,7 +128,7 @@ def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Pla
 
 
 def test_a_command_that_expires_in_a_lost_claim_does_not_hold_up_the_next(plane: Plane, device: Device):
-    """Regression: the renewal did not list the expired command, so nobody released its lease."""
+    """Regression: the renewal did not list the expired command, so the device never released its lease."""
     is_down, sent, handled = True, list[bytes](), list[Command]()
 
     def fail(request: bytes) -> bytes:
