@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -229,20 +228,26 @@ async def test_a_failing_fsync_loses_nothing(folder: Path, home: Path, monkeypat
 
 @pytest.mark.anyio
 async def test_a_full_disk_loses_nothing(folder: Path, monkeypatch: pytest.MonkeyPatch):
+    """PostgreSQL crashes. It then recovers or stays down, depending on how much space the crash has freed."""
     if in_own_namespace(f"{__file__}::test_a_full_disk_loses_nothing"):
         return
-    # With a small limit on the WAL, PostgreSQL can recover by itself, and the service then keeps running.
-    monkeypatch.setattr("postseal.database.access._limit_wal", AsyncMock())
-
-    def use_up_wal(access: Access) -> None:
-        switch = "PERFORM pg_switch_wal(), pg_logical_emit_message(true, 'test', 'x')"
-        fill(mount, leave_mib=0)
-        with as_owner(access) as owner, pytest.raises(psycopg.OperationalError):
-            owner.execute(f"DO $$ BEGIN FOR i IN 1..100 LOOP {switch}; END LOOP; END $$".encode())
-
+    switch = "PERFORM pg_switch_wal(), pg_logical_emit_message(true, 'test', 'x')"
+    log, loads = Log(), list[Load]()
     with small_disk(folder / "disk", 200) as mount:
-        put_made_home(mount / "home")
-        await assert_nothing_is_lost(mount / "home", use_up_wal, (mount / "filler").unlink)
+        put_made_home(home := mount / "home")
+        with suppress(StartupError), monkeypatch.context() as patch:  # The service fails if PostgreSQL stays down.
+            async with loaded_service(home, log) as (load, access):
+                loads.append(load)
+                with as_owner(access) as owner:
+                    fill(mount, leave_mib=0)
+                    with pytest.raises(psycopg.OperationalError):
+                        owner.execute(f"DO $$ BEGIN FOR i IN 1..100 LOOP {switch}; END LOOP; END $$".encode())
+                    assert owner.broken
+                patch.setattr(embedded, "UNRESPONSIVE_SECONDS", 1)
+                await until_async(lambda: FAILED in log.events() or postmaster.ping(Home(home)) == pq.Ping.OK)
+        (mount / "filler").unlink()
+        async with loaded_service(home, log):
+            loads[0].require_all_stored()
 
 
 @pytest.mark.anyio
