@@ -36,7 +36,7 @@ from bench.ingest import MAX_BATCHED_PER_S, medians
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import Outcome
-from postseal.ingest.store import ENVELOPE
+from postseal.ingest.store import ENVELOPE_ACTION
 from postseal.registry import counters
 
 DEVICES = 100_000
@@ -134,12 +134,14 @@ def watching(port: int, cookie: str) -> Generator[None]:
 
 async def time_counters(access: Access) -> tuple[float, float]:
     """Return the seconds to count an envelope, with a copy of the loop in `service/compose.py`, and to save."""
-    entry = SimpleNamespace(action=ENVELOPE, caller=SimpleNamespace(tenant="bench"), project="main", occurrences=1)
+    entry = SimpleNamespace(
+        action=ENVELOPE_ACTION, caller=SimpleNamespace(tenant="bench"), project="main", occurrences=1
+    )
     outcomes, audits = counters.Outcomes(), [(entry, Outcome.ACCEPTED, None)] * 1000
 
     def count() -> None:
         for entry, outcome, reason in audits:
-            if entry.action == ENVELOPE:
+            if entry.action == ENVELOPE_ACTION:
                 outcomes[entry.caller.tenant, entry.project, reason or outcome] += entry.occurrences
 
     counts_s: list[float] = []

@@ -20,7 +20,7 @@ from outgoing import decision, insert_intent
 from postseal.console import forms
 from postseal.console.visit import Visit
 from postseal.errors import Unavailable
-from postseal.http.server import Connection
+from postseal.http.server import HttpConnection
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 
@@ -231,16 +231,16 @@ def test_manage_credentials_and_holds_and_export_the_log(page: Page, tenant: Ten
 
 def test_a_form_that_the_browser_repeats_runs_once(page: Page, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     """Regression: Chromium repeats a POST whose connection closes before the response, and both copies ran."""
-    send = Connection._send
+    send = HttpConnection._send
 
-    async def lose_response(connection: Connection, *_: object) -> None:
-        monkeypatch.setattr(Connection, "_send", send)
+    async def lose_response(connection: HttpConnection, *_: object) -> None:
+        monkeypatch.setattr(HttpConnection, "_send", send)
         connection.transport.abort()
         await asyncio.Event().wait()  # The disconnect cancels the handler.
 
     page.goto(tenant.base + "audit/credentials")
     open_form(page, "New credential")
-    monkeypatch.setattr(Connection, "_send", lose_response)
+    monkeypatch.setattr(HttpConnection, "_send", lose_response)
     assert "already submitted" in submit(page, role="sender", account="shop")
     assert tenant.changes() == ["credential.create"]
 

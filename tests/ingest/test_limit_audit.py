@@ -138,7 +138,7 @@ async def test_slow_checks_follow_the_signature_and_cost_permits(
         forged = await service.inbox.receive(device.inbound(wrap(payload, signed.keyid, bytes(64))))
         assert isinstance(forged, Refusal)
         assert (forged.reason, encode.called) == (Reason.SIGNATURE_INVALID, False)
-        monkeypatch.setattr("postseal.ingest.receive.CPU_S_PER_PERMIT", 1e-9)
+        monkeypatch.setattr("postseal.ingest.receive.CPU_S_PER_EXTRA_PERMIT", 1e-9)
         await service.inbox.receive(device.inbound(wrap(payload, signed.keyid, signed.signature)))
         assert encode.called
         with pytest.raises(RateLimited):

@@ -10,7 +10,7 @@ from postseal.console.visit import PAGE_ROWS, Page, Visit
 from postseal.errors import REASONS_OF_ENVELOPES
 from postseal.http.device import read_public_keys
 from postseal.http.responses import NO_STORE, Response, from_content
-from postseal.ingest.store import ENVELOPE
+from postseal.ingest.store import ENVELOPE_ACTION
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.credentials import CredentialQuery, list_credentials
 from postseal.registry.fields import Request
@@ -69,7 +69,7 @@ async def export(visit: Visit, query: EventQuery) -> Response:
 
 async def refusals_page(visit: Visit, query: EventQuery) -> Page:
     """List the project's refused envelopes, including envelopes refused before their project was known."""
-    query = structs.replace(query, outcome="refused", action=ENVELOPE)
+    query = structs.replace(query, outcome="refused", action=ENVELOPE_ACTION)
     page = await visit.run(list_events, _of_tenant(query, PAGE_ROWS))
     rows = [event for event in reversed(page.items) if event.project in (None, visit.project)]
     return Page("refusals.html", rows=rows, next=page.next, reasons=REASONS_OF_ENVELOPES)

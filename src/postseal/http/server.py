@@ -1,9 +1,10 @@
 """Serves HTTP on uvicorn, and limits what a connection can cost. Only a firewall can limit the rate of connections.
 
-`listening` runs the server. A `Connection` sits between the socket and uvicorn's protocol and uses only the asyncio and
-ASGI interfaces. It passes on one request at a time, rejects oversized and ambiguous requests, closes connections of
-slow clients, and cancels the handler when the client disconnects. It parses input in *rounds* of STEPS_PER_ROUND steps,
-and lets other connections run between rounds. `request.py` limits body sizes, and holds the bodies' memory budget.
+`listening` runs the server. An `HttpConnection` sits between the socket and uvicorn's protocol, and uses only the
+asyncio and ASGI interfaces. It passes on one request at a time, rejects oversized and ambiguous requests, closes
+connections of slow clients, and cancels the handler when the client disconnects. It parses input in *rounds* of
+STEPS_PER_ROUND steps, and lets other connections run between rounds. `request.py` limits body sizes, and holds the
+bodies' memory budget.
 """
 
 import asyncio
@@ -171,7 +172,7 @@ async def listening(service: Service, listener: socket.socket, *, routes: Sequen
     guard = Guard(app, service.settings.receive_deadline_s, max_connections, is_console=bool(routes))
     config = uvicorn.Config(
         guard,
-        http=cast("type[asyncio.Protocol]", partial(Connection, guard)),
+        http=cast("type[asyncio.Protocol]", partial(HttpConnection, guard)),
         ws="none",
         lifespan="off",
         interface="asgi3",
@@ -187,7 +188,7 @@ async def listening(service: Service, listener: socket.socket, *, routes: Sequen
     server = _EmbeddedServer(config)
     # uvicorn gets no socket. `_FairAcceptor` accepts the connections, and uvicorn only tracks and shuts them down.
     serving = asyncio.create_task(server.serve([]))
-    make_protocol = partial(Connection, guard, config=config, server_state=server.server_state)
+    make_protocol = partial(HttpConnection, guard, config=config, server_state=server.server_state)
     acceptor = _FairAcceptor(listener, make_protocol)
     try:
         while not server.started:
@@ -226,29 +227,29 @@ class _Owners:
 
     def __init__(self, max_connections: int) -> None:
         self._share = max_connections // SHARES
-        self._owners: dict[Connection, str] = {}
-        self._connections: dict[str, dict[Connection, None]] = {}
+        self._owners: dict[HttpConnection, str] = {}
+        self._connections: dict[str, dict[HttpConnection, None]] = {}
 
-    def assign(self, connection: Connection, owner: str) -> None:
+    def assign(self, connection: HttpConnection, owner: str) -> None:
         if self._owners.get(connection) != owner:
             self.discard(connection)
             self._owners[connection] = owner
             self._connections.setdefault(owner, {})[connection] = None
 
-    def discard(self, connection: Connection) -> None:
+    def discard(self, connection: HttpConnection) -> None:
         if (owner := self._owners.pop(connection, None)) is not None:
             del self._connections[owner][connection]
             if not self._connections[owner]:
                 del self._connections[owner]
 
-    def find_oldest(self) -> Connection | None:
+    def find_oldest(self) -> HttpConnection | None:
         """Return the oldest connection if the total exceeds one share. Prefer an owner with many connections."""
         if len(self._owners) <= self._share:
             return None
         most = max(self._connections.values(), key=len)
         return next(iter(most if len(most) * SHARES > len(self._owners) else self._owners))
 
-    def find_over_share(self, owner: str) -> Connection | None:
+    def find_over_share(self, owner: str) -> HttpConnection | None:
         """Return a connection of the largest owner, if it exceeds its share and has over twice as many as `owner`.
 
         Prefer a claim, because its device loses no command and claims again. But a caller that exceeds a share by
@@ -264,7 +265,7 @@ class _Owners:
         return next((each for each in most if each.tenant == found.tenant and each.is_claiming), found)
 
 
-def _find_in_largest_group(amounts: Mapping[Connection, int]) -> Connection:
+def _find_in_largest_group(amounts: Mapping[HttpConnection, int]) -> HttpConnection:
     """Find the tenant with the largest total, then its largest caller and peer. Return their first connection."""
     used = Counter[tuple[str | None, ...]]()
     for connection, amount in amounts.items():
@@ -284,17 +285,17 @@ class Guard:
         self._is_console = is_console
         self.receive_deadline_s = receive_deadline_s
         self.max_connections = max_connections
-        self.connections: set[Connection] = set()
+        self.connections: set[HttpConnection] = set()
         self.read_buffer = memoryview(bytearray(READ_BYTES))  # Shared, because each read is copied immediately.
         self.by_peer, self.by_tenant, self.anonymous = (_Owners(max_connections) for _ in range(3))
         self._log_throttle = Throttle()
         # These are ordered oldest first.
-        self.claiming: dict[Connection, None] = {}
-        self.idle_since: OrderedDict[Connection, float] = OrderedDict()
-        self.unread: dict[Connection, asyncio.TimerHandle] = {}
+        self.claiming: dict[HttpConnection, None] = {}
+        self.idle_since: OrderedDict[HttpConnection, float] = OrderedDict()
+        self.unread: dict[HttpConnection, asyncio.TimerHandle] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass a request that uvicorn has parsed to `Connection.handle` of its connection."""
+        """Pass a request that uvicorn has parsed to `HttpConnection.handle` of its connection."""
         await scope["state"].pop(_CONNECTION).handle(scope, receive, send)
 
     def make_room(self, network: str) -> bool:
@@ -317,21 +318,21 @@ class Guard:
             victim.transport.abort()
         return victim is not None
 
-    def _find_idle(self, *, spares_uploads: bool) -> Connection | None:
+    def _find_idle(self, *, spares_uploads: bool) -> HttpConnection | None:
         """Return the connection that has waited longest for a complete request, if that is at least EVICTABLE_S."""
         for connection, since_s in self.idle_since.items():
             if not (spares_uploads and connection.is_serving_tenant):
                 return connection if time.monotonic() - since_s >= EVICTABLE_S else None
         return None
 
-    def discard(self, connection: Connection) -> None:
+    def discard(self, connection: HttpConnection) -> None:
         """Stop counting a connection."""
         for group in (self.connections, self.by_peer, self.by_tenant, self.anonymous):
             group.discard(connection)
         self.idle_since.pop(connection, None)
         self.claiming.pop(connection, None)
 
-    def add_unread(self, connection: Connection) -> None:
+    def add_unread(self, connection: HttpConnection) -> None:
         """Start the write timeout."""
         self.unread[connection] = asyncio.get_running_loop().call_later(UNREAD_S, connection.transport.abort)
         self.limit_unread()
@@ -444,7 +445,7 @@ class _Framing:
         self._data_bytes, self._is_last_part = size + len(b"\r\n"), size == 0
 
 
-class Connection(asyncio.BufferedProtocol):
+class HttpConnection(asyncio.BufferedProtocol):
     """Acts as the socket's asyncio protocol and as uvicorn's transport. `options` go to uvicorn's protocol."""
 
     def __init__(self, guard: Guard, **options: Any) -> None:

@@ -37,7 +37,7 @@ from postseal.database.access import WriteGate
 from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, UNKNOWN_TENANT, Database, Shares
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
 from postseal.ingest.commit import Committer
-from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry, find_addressee
+from postseal.ingest.store import ENVELOPE_ACTION, Arrival, AuditOnly, Entry, find_addressee
 from postseal.limits import Cache, Lookups, Rate, RateLimiter, share_of
 from postseal.logs import log_error
 from postseal.registry.authentication import Caller, RateLimited, Role, caller_key, require_role
@@ -62,7 +62,7 @@ MAX_BATCH_BYTES = 1024 * 1024
 SLOW_BATCH_S = 1.0
 """After this time, a batch ends early if its caller is in debt. Most of a slow batch's cost is not known in advance."""
 BYTES_PER_EXTRA_PERMIT = 8192
-CPU_S_PER_PERMIT = 0.000_5  # CPU time of payload checks per extra permit. It is rounded down, so most cost none.
+CPU_S_PER_EXTRA_PERMIT = 0.000_5  # For payload checks. The permits are rounded down, so most checks cost none.
 RESULT_PERMITS = 4  # Extra cost of a command's result, which needs a query of its own.
 FAILED_LOOKUP_PERMITS = 3
 """Extra cost of a query for an unknown key, an unknown kind, or a kind whose cached schema has refused the data."""
@@ -174,7 +174,7 @@ class Inbox:
         self.require_writable()
         if not self.limiter.take(caller_key(inbound.caller)).granted:
             refusal = Refusal(reason, new_correlation_id(), detail)
-            self.refusals.count(inbound.caller, reason, refusal.correlation_id, action=ENVELOPE)
+            self.refusals.count(inbound.caller, reason, refusal.correlation_id, action=ENVELOPE_ACTION)
             return refusal
         self._charge_size(inbound.caller, inbound.body)
         entry = _undecodable(inbound.caller, inbound.body, Refused(reason, detail))
@@ -290,12 +290,14 @@ class Inbox:
         cached, refused = self._tenant_kinds.peek(caller.tenant, name), None
         if cached and not (refused := apply({name: cached})):
             return None
-        read_kinds[name] = await self._database.transact(
+        read_kinds[name] = current = await self._database.transact(
             lambda connection: self._tenant_kinds.read(connection, caller.tenant, [name]), tenant=caller.tenant
         )
-        if refused or not read_kinds[name]:
+        if refused or not current:
             self.limiter.charge(caller_key(caller), FAILED_LOOKUP_PERMITS)
-        return refused if cached and read_kinds[name].get(name) is cached else apply(read_kinds[name])
+        if refused and current.get(name) is cached:  # The schema is unchanged, so its refusal stands.
+            return refused
+        return apply(current)
 
     async def _require_own_command(self, caller: Caller, project: str, result: CommandResult, key: str) -> None:
         """Refuse a result for another device's command. An unknown command passes: a restore may have lost it."""
@@ -341,7 +343,7 @@ class Inbox:
         quota = self.limiter.take(caller_key(caller), permits)
         if not quota.granted:
             limited = RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
-            self.refusals.count(caller, limited.reason, limited.correlation_id, action=ENVELOPE)
+            self.refusals.count(caller, limited.reason, limited.correlation_id, action=ENVELOPE_ACTION)
             limited.audited = True
             raise limited
 
@@ -355,7 +357,7 @@ class Inbox:
         try:
             return check(*arguments)
         finally:  # The context manager `charging_cpu` would cost more than most checks.
-            if permits := int((time.thread_time() - began_s) / CPU_S_PER_PERMIT):
+            if permits := int((time.thread_time() - began_s) / CPU_S_PER_EXTRA_PERMIT):
                 self.limiter.charge(caller_key(caller), permits)
 
 

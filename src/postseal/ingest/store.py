@@ -30,7 +30,7 @@ from postseal.registry.keys import STATE_NOW
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
 
-ENVELOPE = "envelope"  # the audit action
+ENVELOPE_ACTION = "envelope"  # in audit events
 
 
 class Arrival(Struct, frozen=True, gc=False):
@@ -51,7 +51,7 @@ class Arrival(Struct, frozen=True, gc=False):
     traceparent: str | None = None
     undecodable: ClassVar[bool] = False
     occurrences: ClassVar[int] = 1
-    action: ClassVar[str] = ENVELOPE
+    action: ClassVar[str] = ENVELOPE_ACTION
 
     @property
     def feed(self) -> FeedKey:
@@ -73,7 +73,7 @@ class AuditOnly(Struct, frozen=True, gc=False):
     undecodable: bool = False
     occurrences: int = 1
     detail: str = ""
-    action: str = ENVELOPE
+    action: str = ENVELOPE_ACTION
 
 
 Entry = Arrival | AuditOnly

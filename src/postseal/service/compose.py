@@ -26,7 +26,7 @@ from postseal.feed.polls import LongPolls
 from postseal.fleet import alerts
 from postseal.ingest.commit import CommitConnection, Committer
 from postseal.ingest.receive import Inbox
-from postseal.ingest.store import ENVELOPE, Group
+from postseal.ingest.store import ENVELOPE_ACTION, Group
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
 from postseal.registry.authentication import Authenticator, Caller, CredentialVerifier, TokenVerifier
@@ -135,7 +135,7 @@ async def running_service(
     def on_group_commit(group: Group) -> None:
         waiting.on_commit(group)
         for entry, outcome, reason in group.audits:
-            if entry.action == ENVELOPE:
+            if entry.action == ENVELOPE_ACTION:
                 outcomes[entry.caller.tenant, entry.project, reason or outcome] += entry.occurrences
 
     new_connection = partial(
