@@ -578,3 +578,36 @@ def test_a_block_that_only_waits_for_its_download_keeps_an_outage_in_the_status(
             assert "receiving" in [each.subject for each in device.status().conditions]
         finally:
             may_end.set()
+
+
+@pytest.mark.parametrize("status", ["429 X", "503 X"])
+@pytest.mark.usefixtures("small_claims")
+def test_a_large_command_arrives_if_a_rate_limit_admits_one_claim_in_each_run(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, status: str
+):
+    """Regression: each new process omitted the command again, and ended before it could download the command."""
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
+    sent, handled = list[bytes](), list[Command]()
+
+    def admit_first(request: bytes) -> bytes | None:
+        if b"/claim" not in request:
+            return None
+        sent.append(request)
+        return answer(status, b"<html>") if len(sent) > 1 else None
+
+    def run() -> None:
+        sent.clear()
+        with Device(home) as process, process.connected(handled.append):
+            until(lambda: bool(handled) or sum(b'"only":["apollo"]' in each for each in sent) > 1)
+
+    plane.deliver("sensor", project="apollo")
+    with listening(between(plane.url, admit_first)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        run()
+        after_first = device.status().conditions
+        plane.make_due()
+        run()
+    assert len(handled) == 1
+    assert any("throttles" in each.text for each in after_first)
+    assert "commands of apollo" not in [each.subject for each in device.status().conditions]

@@ -8,12 +8,13 @@ from typing import Final
 
 from postseal.device.interrupts import interruptible
 from postseal.device.network.http import HttpClient
-from postseal.device.receiving.claims import Claim, Claims, Download, is_blocked
+from postseal.device.network.responses import ForeignResponse
+from postseal.device.receiving.claims import DELAY_ADVICE, SHORT_POLLS_S, Claim, Claims, Download, is_blocked
 from postseal.device.receiving.dispatch import TRANSIT_CODES, Failures
 from postseal.device.receiving.watcher import CANCEL_ADVICE, Attempt
 from postseal.device.sending.outbox import Outbox
 from postseal.device.storage.home import Home
-from postseal.device.system import start_timer
+from postseal.device.system import start_timer, uptime_s
 from postseal.errors import RETRIES, Unreachable
 
 SLOW_DOWNLOAD_S: Final = 5.0  # The status shows a longer download until its commands have arrived.
@@ -62,6 +63,10 @@ class Downloads:
                 raise
             self._give_up(first, error, pauses=http is self._http or len(self._outbox.streams()) > 1)
             return None
+        if not claim and self._claims.stop.is_set() and http.session.throttled_s > download.claim.sent_s:
+            problem = "a command has not arrived, and a gateway throttles requests"
+            self._failures.report(first, ForeignResponse.code, problem, DELAY_ADVICE)
+            return None
         code = latest.code if (latest := self._conditions.get(subject)) else ""
         if not claim and code in ("command_blocked", "download_slow"):
             return None  # The lease or the run has ended first, and the next attempt may not get through either.
@@ -69,6 +74,11 @@ class Downloads:
         if is_over and project not in self._claims.downloads:
             self._conditions.clear(subject)
         return claim
+
+    def may_be_throttled(self) -> bool:
+        """Whether a rate limit may admit a claim, but not its download. The conditions tell that about earlier runs."""
+        codes = [each.code for each in self._conditions.current() if each.subject.startswith("commands of")]
+        return ForeignResponse.code in codes or uptime_s() <= self._http.session.throttled_s + SHORT_POLLS_S
 
     def find_failed_projects(self, projects: set[str]) -> set[str]:
         """Return the projects whose latest command has not arrived, perhaps in an earlier run."""

@@ -36,7 +36,7 @@ from postseal.device.network.failover import MAX_ADDRESSES
 from postseal.device.network.http import Backoff, HttpClient
 from postseal.device.network.responses import LONGEST_PAUSE_S
 from postseal.device.receiving.blockers import Blockers
-from postseal.device.receiving.claims import LEASE_MARGIN_S, SHORT_POLLS_S, Claim, Claims, Delay
+from postseal.device.receiving.claims import LEASE_MARGIN_S, Claim, Claims, Delay
 from postseal.device.receiving.commands import HandlerNotStarted, Handlers
 from postseal.device.receiving.dispatch import RETRY_OVERDUE_S, Dispatcher, Handling, Lease, ReceiveReport
 from postseal.device.receiving.downloads import Downloads
@@ -301,8 +301,7 @@ class Receiver:
             selection = dict[str, object](only=random.sample(others, min(len(others), MAX_NAMED_PROJECTS)))
         if call.has_threads:
             selection["maxBytes"] = self._claims.max_bytes
-        # A rate limit might admit the claim, but not the download.
-        if len(streams) > 1 and uptime_s() > self._http.session.throttled_s + SHORT_POLLS_S:
+        if len(streams) > 1 and not self._downloads.may_be_throttled():
             # An earlier run has abandoned its claim, perhaps because one project's command hangs. So omit them all.
             if call.handler is not None and not self._has_received and self._conditions.get("claiming"):
                 selection |= {"omitLarge": True, "maxBytes": 1}
