@@ -1,5 +1,6 @@
 """A large command delays no other project, and its download costs no attempt."""
 
+import re
 import socket
 import sys
 import threading
@@ -611,3 +612,30 @@ def test_a_large_command_arrives_if_a_rate_limit_admits_one_claim_in_each_run(
     assert len(handled) == 1
     assert any("throttles" in each.text for each in after_first)
     assert "commands of apollo" not in [each.subject for each in device.status().conditions]
+
+
+@pytest.mark.parametrize("has_nonce", [True, False])
+def test_two_stale_responses_in_a_row_cost_no_attempt(plane: Plane, device: Device, proxy: Proxy, has_nonce: bool):
+    """Regression: the device gave up the download at once, and the command waited for the end of its lease."""
+    stale, handled = list[bytes](), list[Command]()
+
+    def replay(_request: bytes, response: bytes) -> bytes:
+        if b'"envelope"' not in response:
+            return response
+        stale.append(response if has_nonce else re.sub(rb"(?i)postseal-nonce", b"Removed", response))
+        return stale[0] if len(stale) in (2, 3) else response
+
+    plane.deliver("sensor", 2, project="apollo")
+    with proxy(replay):
+        device.receive(handled.append)
+    assert [command.sequence for command in handled] == [1, 2]
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2
+
+
+def test_a_download_that_gets_only_stale_responses_names_the_cache(plane: Plane, device: Device, proxy: Proxy):
+    stale = answer("200 OK", b"{}", "Postseal-Nonce: earlier")
+    plane.deliver("sensor", project="apollo")
+    with proxy(lambda _, response: stale if b'"envelope"' in response else response):
+        device.receive(print)
+    [condition] = device.status().conditions
+    assert (condition.code, "turn its cache off" in condition.advice) == ("command_blocked", True)

@@ -31,6 +31,7 @@ from collections.abc import Container, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from http import HTTPStatus
 from typing import Any, Final
 from uuid import uuid4
 
@@ -63,7 +64,7 @@ TRANSFER_S: Final = 2.0  # How long a response should take. No command starts be
 SPEED_KNOWN_S: Final = 10.0  # How long a measured speed counts. The link may change between two backlogs.
 CEILING_S: Final = 3_600.0  # How long claims stay below a size whose download has failed.
 DOWNLOAD_TRIES: Final = 8
-CUT_DOWNLOAD_TRIES: Final = 3  # A single broken connection does not show that a firewall blocks the command.
+CUT_DOWNLOAD_TRIES: Final = 3  # A single broken or stale response does not show that a firewall blocks the command.
 BRIEF_STATUSES: Final = (429, *range(500, 600))  # A gateway's rate limit or outage.
 BRIEF_FAULT_S: Final = 10.0  # How long a download is repeated. Other projects' downloads need the rest of the lease.
 PATIENCE_S: Final = 600.0
@@ -447,9 +448,11 @@ class Claims:
                 tries += 1
                 status = error.status if isinstance(error, ForeignResponse) else 0
                 is_brief = status in BRIEF_STATUSES and tries < DOWNLOAD_TRIES
-                is_cut = is_blocked(error) and error.code == Unreachable.code and tries < CUT_DOWNLOAD_TRIES
+                is_stale = error.code == ForeignResponse.code and status in (0, HTTPStatus.OK)
+                is_cut = is_blocked(error) and (is_stale or error.code == Unreachable.code)
+                is_retried = is_brief or (is_cut and tries < CUT_DOWNLOAD_TRIES)
                 is_misrouted = http.failover.should_repeat and tries < DOWNLOAD_TRIES
-                if self.stop.is_set() or ((is_brief or is_cut or is_misrouted) and uptime_s() < until_s):
+                if self.stop.is_set() or ((is_retried or is_misrouted) and uptime_s() < until_s):
                     self.stop.wait(backoff.pause_s(None))
                     continue
                 if download.claim.listing and tries == 1 and not status:  # Rule 8

@@ -136,7 +136,8 @@ class Downloads:
         """
         problem, code, advice = f"a command does not get through ({error.problem})", error.code, error.advice
         if code != "link_too_slow":
-            code, advice = "command_blocked", BLOCKED_ADVICE
+            names_cause = code == ForeignResponse.code and not isinstance(error, ForeignResponse)  # Such as a cache.
+            code, advice = "command_blocked", advice if names_cause else BLOCKED_ADVICE
         if pauses:
             self._skipped_until_s[attempt.project] = time.monotonic() + self._claims.lease_s
             advice = f"{advice} {PAUSE_ADVICE}"
