@@ -22,7 +22,7 @@ from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, b
 from postseal.device.network import http
 from postseal.device.network.http import Backoff
 from postseal.device.receiving.receive import Receiver
-from postseal.device.sending import batches
+from postseal.device.sending import batches, sync
 from postseal.errors import HomeUnusable, NotEnrolled
 from postseal.wire.proofs import generate_credential
 from until import WAIT_LIMIT_S, until
@@ -424,6 +424,39 @@ def test_the_upkeep_gets_no_further_grace_period_on_a_silent_link(
         threads.submit(pass_the_period)
         started_s = time.monotonic()
     assert time.monotonic() - started_s < 50
+
+
+@pytest.mark.parametrize(
+    ("path", "owner"), [(b"/credential", "block"), (b"/streams/", "block"), (b"/streams/", "other block")]
+)
+def test_the_end_of_a_block_reports_no_fault_of_the_upkeep(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: bytes, owner: str
+):
+    """Regression: the status and the log blamed the network for a request that the block had aborted."""
+    is_held, may_end, workers = threading.Event(), threading.Event(), device._workers
+
+    def hold(request: bytes) -> None:
+        if path in request.partition(b"\r\n")[0] and not is_held.is_set():
+            is_held.set()
+            may_end.wait(WAIT_LIMIT_S)
+
+    send(device, 1)
+    device.sync()
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(sync, "RECONCILE_INTERVAL_S", 0.0)
+    if path == b"/credential":
+        device._store.write("UPDATE device SET credential_renews_ms = contact_ms - 1")
+    with listening(between(plane.url, hold)) as port, ExitStack() as held:
+        set_url(device, f"http://127.0.0.1:{port}")
+        if owner == "other block":
+            held.enter_context(device.connected())
+            until(is_held.is_set)
+        with device.connected():
+            until(is_held.is_set)
+        may_end.set()
+        until(lambda: not workers.upkeep.is_running)
+        assert "unreachable" not in [each.code for each in device.status().conditions]
+        assert not workers.syncer._senders["apollo"].check_error  # The check of another stream would report it.
 
 
 def test_a_receiver_that_uses_up_its_grace_period_leaves_time_for_the_upload(

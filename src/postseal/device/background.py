@@ -130,8 +130,11 @@ class Background:
             self.aborting.set()
             _wait_for(self.sender, math.inf)
             self._on_abort()
-        upkeep = self._workers().upkeep
-        _join(upkeep.thread, lambda: upkeep.http, self._find_deadline_s(active_s), self.aborting.set)
+        upkeep, until_s = self._workers().upkeep, self._find_deadline_s(active_s)
+        if upkeep.stop is self.aborting:
+            _join(upkeep.thread, lambda: upkeep.http, until_s, self.aborting.set)
+        else:
+            _wait_for(upkeep.thread, until_s - time.monotonic())
 
     def abandon(self) -> None:
         """Make the threads end by themselves, without waiting for them. Call this after Ctrl-C."""
@@ -139,7 +142,8 @@ class Background:
             event.set()
         workers = self._workers()
         workers.receiver.abort_downloads()
-        workers.upkeep.http.abort()
+        if workers.upkeep.stop is self.aborting:
+            workers.upkeep.http.abort()
         if not workers.receiver.is_serving_other(self.draining):
             workers.down.abort()
 

@@ -421,7 +421,8 @@ class Renewer:
                 conditions.clear(f"renewal of the {name}")
             except DeviceError as error:
                 context = f"the device's {name} is not renewed yet"
-                conditions.report_error(f"renewal of the {name}", error, context)
+                if not (stop.is_set() and isinstance(error, Unreachable)):  # A stop aborts the request.
+                    conditions.report_error(f"renewal of the {name}", error, context)
             finally:
                 self._retry_at_s = time.monotonic() + RENEWAL_RETRY_S
 

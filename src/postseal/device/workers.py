@@ -148,6 +148,7 @@ class _Upkeep:
     def __init__(self, http: HttpClient) -> None:
         self.http, self.has_found_work = http, False
         self.thread: threading.Thread | None = None
+        self.stop: threading.Event | None = None  # Only its owner may abort the steps, or they report a fault.
         self._wait_s = UPKEEP_WAIT_S
 
     def start(self, steps: Sequence[Callable[[], object]], stop: threading.Event, *, waits: bool = False) -> None:
@@ -156,7 +157,7 @@ class _Upkeep:
             self.wait()
         if not self.is_running:
             with suppress(Unreachable):  # No thread can start. The sync needs one too, and reports the error.
-                self.thread = start_timer(0, self._run, steps, stop)
+                self.thread, self.stop = start_timer(0, self._run, steps, stop), stop
         if waits:
             self.wait()
 

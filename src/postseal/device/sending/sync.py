@@ -458,7 +458,10 @@ class Syncer:
             is_suspect = sender.check_error or failed_s >= sender.checked_s
             interval_s = RECHECK_INTERVAL_S if is_suspect else RECONCILE_INTERVAL_S
             if time.monotonic() - sender.checked_s >= interval_s and not stop.is_set():
+                earlier_error = sender.check_error
                 sender.check(http)
+                if stop.is_set() and sender.check_error:  # A stop aborts the request.
+                    sender.check_error = earlier_error
                 has_changed, has_checked = has_changed or not (sender.is_reconciled or sender.is_dormant), True
                 if sender.check_error and upkeep_pause_s(sender.checked_s):
                     break  # Timeouts must not add up. The next upkeep starts with the other streams.
