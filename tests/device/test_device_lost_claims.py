@@ -754,6 +754,29 @@ def test_time_in_which_the_device_is_suspended_during_a_claim_counts(
         assert device.receive(print) == receive.ReceiveReport(handled=expected, deferred=1 - expected)
 
 
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_the_service_decides_on_an_expiry_if_the_date_of_a_long_poll_is_behind(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, has_expired: bool
+):
+    """Regression: a backward step of `Date` looked like a late response, so the device released a live command."""
+    read_clock, has_waited = time.clock_gettime, threading.Event()
+
+    def wait(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if b'"envelope"' in response and not has_waited.is_set():
+            has_waited.set()
+            monkeypatch.setattr(time, "clock_gettime", lambda clock: read_clock(clock) + 30)
+            if has_expired:
+                plane.query("UPDATE queue SET expires_at = now() WHERE tenant = %s")
+        return response
+
+    plane.deliver("sensor", expires_in_s=25)
+    with listening(between(plane.url, wait)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print, wait_s=30).handled == (not has_expired)
+    assert device.status().conditions == []
+
+
 def test_a_suspension_during_the_first_request_hides_no_later_one(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

@@ -200,7 +200,7 @@ class Claims:
         return self._max_bytes if uptime_s() < self._measured_s + SPEED_KNOWN_S else MIN_CLAIM_BYTES
 
     def claim(self, selection: Mapping[str, object], wait_s: int) -> Claim | None:
-        """Claim with the members in `selection`, such as `skip`. Return None for a repeat or omitted commands."""
+        """Claim with the members in `selection`, such as `skip`. Return None for a repeat or a download."""
         # Read the key before setting `unstarted`. A stop would otherwise send a release, and open the keyring again.
         self._http.session.signing_seed()
         self._release_earlier()
@@ -240,7 +240,10 @@ class Claims:
             self.poll_ends_s = 0.0
         self._was_throttled, self.succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
         self._may_save_tokens = True
-        if claim.omitted:  # The commands are large, or a repeat has left out a project of the first request.
+        # If `Date` steps back, the response to a long poll seems old. A download gives the expiries again.
+        may_have_expired = wait_s and any(uptime_s() > claim.sent_s + item.expires_in_s for item in claim.items)
+        # Omitted commands are large, or a repeat has left out a project of the first request.
+        if claim.omitted or may_have_expired:
             self.lost = _SentClaim(request, started_s, is_harmless=True, listing=None if claim.items else claim)
             return None
         self._adapt_bytes(claim)
