@@ -30,6 +30,7 @@ from postseal.wire import payload as wire_payload
 from postseal.wire.proofs import FLEET_CODE_PREFIX
 
 SEND = HttpClient.send
+OUTAGE_WAIT_S = enrolment.OUTAGE_WAIT_S  # The `timing` fixture replaces it.
 
 
 def lose(client: HttpClient, path: str, body: bytes, media_type: str) -> Response:
@@ -667,8 +668,11 @@ def test_enrolment_is_repeated_after_a_lost_response(plane: Plane, tmp_path: Pat
     assert b'"credential"' in lost[0]
 
 
-@pytest.mark.parametrize(("path", "status"), [(b"/enrolments", "520 X"), (b"/streams/", "502 X")])
-def test_each_request_of_an_enrolment_outlasts_an_outage(
+@pytest.mark.parametrize(
+    ("path", "status"),
+    [(b"/enrolments", "520 X"), (b"/enrolments", "503 X"), (b"/streams/", "502 X"), (b"/streams/", "429 X")],
+)
+def test_each_request_of_an_enrolment_outlasts_a_failover_or_a_rate_limit(
     plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: bytes, status: str
 ):
     """A CI job failed after the service had taken its name, so a new runner could not enrol."""
@@ -677,8 +681,9 @@ def test_each_request_of_an_enrolment_outlasts_an_outage(
     def respond(request: bytes) -> bytes | None:
         return answer(status, b"<html>") if path in request and len(pauses) < 10 else None
 
-    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", 600.0)
-    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: 2 * len(pauses)))
+    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", OUTAGE_WAIT_S)
+    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
+    monkeypatch.setattr(enrolment, "Backoff", lambda: Mock(pause_s=lambda _: 20))
     with listening(between(plane.url, respond)) as port:
         plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
         assert len(pauses) == 10

@@ -28,7 +28,14 @@ from postseal.device.keys import KEY_FAULTS, KeyStore, KeyUnreadable, SigningKey
 from postseal.device.logs import log, name_projects
 from postseal.device.network.connection import TunnelUnavailable
 from postseal.device.network.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
-from postseal.device.network.responses import ForeignResponse, Response, advise_on_request, is_outage, naming_request
+from postseal.device.network.responses import (
+    ForeignResponse,
+    Response,
+    Throttled,
+    advise_on_request,
+    is_outage,
+    naming_request,
+)
 from postseal.device.receiving.results import Results, write_waiting
 from postseal.device.receiving.settlements import SETTLE_PATH, confirm_settlements
 from postseal.device.receiving.trust import fetch_keyset
@@ -62,10 +69,10 @@ from postseal.wire.payload import ID
 from postseal.wire.proofs import FLEET_CODE_PREFIX
 
 RATE_LIMIT_WAIT_S = 300.0
-OUTAGE_WAIT_S = 30.0  # A failed first connection is not repeated, because the URL may be wrong.
+OUTAGE_WAIT_S = 300.0  # A failed first connection is not repeated, because the URL may be wrong.
 CHECK_WAIT_S = 10.0  # The longest wait for a request that only checks an enrolled home. A boot may wait for it.
 READ_REPEATS = 5
-READ_REPEATS_S = 10.0  # A read that still fails after this long is repeated only during an outage.
+READ_REPEATS_S = 10.0  # A read that still fails after this long is repeated only in an outage or a rate limit.
 MAX_UNREAD_STREAMS = 3  # After this many failures, the known streams are skipped, so that timeouts do not add up.
 # Enrolling the same device does not end these conditions. With these codes, the subject ends with a project's name.
 LASTING_CODES = ("handler_failed", "handler_died", "handler_hangs", "program_running", "delivery_invalid")
@@ -562,15 +569,18 @@ def _repeat_read[T](read: Callable[[], T], *, is_required: bool = True) -> T:
         except Unreachable as error:
             failures, pause_s = failures + 1, backoff.pause_s(error.retry_after_s)
             limit_s = READ_REPEATS_S if failures <= READ_REPEATS else 0.0
-            if is_required and (not isinstance(error, ForeignResponse) or is_outage(error.status)):
+            is_lasting = isinstance(error, ForeignResponse) and not is_outage(error.status)
+            if is_required and (isinstance(error, Throttled) or not is_lasting):
                 limit_s = max(limit_s, OUTAGE_WAIT_S)
             if time.monotonic() + pause_s >= started_s + limit_s:
                 raise
+            if failures > READ_REPEATS:
+                log.warning("%s: trying again in %.1f s", error.problem, pause_s)
         time.sleep(pause_s)
 
 
 def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
-    """Repeat the request during a short outage or a rate limit. The service allows 100 repeats with the same key.
+    """Repeat the request during an outage or a rate limit. The service allows 100 repeats with the same key.
 
     A fleet behind one address exceeds the rate limit when its devices are installed together.
     """
