@@ -5,7 +5,9 @@ import json
 import os
 import re
 import subprocess
+import threading
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any, cast
 
@@ -30,7 +32,8 @@ CURL = """
 curl() {
     printf '%s\\n' "$@" > curl-arguments
     case "$*" in *@-*) cat > curl-body ;; esac
-    echo answer
+    while [ $# -gt 0 ] && [ "$1" != --output ]; do shift; done
+    if [ $# -gt 0 ]; then echo answer > "$2"; else echo answer; fi
 }
 """
 
@@ -93,6 +96,34 @@ def test_the_enrolment_recipe_creates_a_valid_proof(tmp_path: Path):
     claim = {"code": "c0de", "device": "device-01", "keyid": keyid, "tenant": "acme"}
     assert proofs.verify_proof(public, unpadded(sent["proof"]), **claim)
     assert (tmp_path / "key.pem").stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(("status", "exit_code"), [(200, 0), (403, 22)])
+def test_the_enrolment_recipe_outlasts_a_rate_limit_and_prints_only_the_last_response(
+    tmp_path: Path, status: int, exit_code: int
+):
+    responses, bodies = [(429, b"a longer refusal"), (status, b"last")], list[bytes]()
+
+    class Service(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            bodies.append(self.rfile.read(int(self.headers["Content-Length"])))
+            code, body = responses.pop(0)
+            self.send_response(code)
+            self.send_header("Retry-After", "1")
+            self.end_headers()
+            self.wfile.write(body)
+
+    (tmp_path / "common.sh").write_text(recipe("openssl-common"))
+    with HTTPServer(("127.0.0.1", 0), Service) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        url, command = f"http://127.0.0.1:{server.server_port}", ["sh", "-c", recipe("openssl-enrolment")]
+        environment = {"PATH": os.environ["PATH"], **FOUR_VALUES, "CODE": "c0de", "POSTSEAL_URL": url}
+        try:
+            done = subprocess.run(command, cwd=tmp_path, env=environment, check=False, capture_output=True, timeout=30)
+        finally:
+            server.shutdown()
+    assert (done.returncode, done.stdout) == (exit_code, b"last")
+    assert bodies[0] == bodies[1] != b""
 
 
 def test_the_request_recipe_signs_like_the_device(tmp_path: Path):
