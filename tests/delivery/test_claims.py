@@ -309,7 +309,7 @@ def scan(access: Access, after: Position = START, limit: int = 100) -> list[Due]
 
 
 def due(access: Access) -> list[Due]:
-    return [replace(each, fresh_from_us=0) for each in scan(access) if each.fresh_due or each.retries_due]
+    return [replace(each, fresh_from_us=0, version=0) for each in scan(access) if each.fresh_due or each.retries_due]
 
 
 def test_an_infinite_due_time_does_not_fail_a_probe(access: Access):

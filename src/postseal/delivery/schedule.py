@@ -64,8 +64,11 @@ class Due(Struct, frozen=True, gc=False):
 
     While an old snapshot is open, the index keeps an entry for every finished delivery. Claims skip those entries.
     """
-    resumes: int = 0
-    """How often operators have ended a pause of the destination."""
+    version: int = 0
+    """A hash of the destination's creation time, URL and `resumes`, or 0 if it is unknown.
+
+    The stream id and `resumes` are not enough, because a failover can give both to another destination.
+    """
     is_failing: bool = False
     """Whether the database records the destination as failing. A new worker knows nothing else about it."""
     paused_s: float = 0.0
@@ -96,7 +99,7 @@ WITH RECURSIVE streams AS (
     ) AS n
 )
 SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
-       floor(greatest(date_part('epoch', due.fresh), 0) * 1e6)::bigint, coalesce(h.resumes, 0),
+       floor(greatest(date_part('epoch', due.fresh), 0) * 1e6)::bigint, coalesce(due.version, 0),
        h.failing_since IS NOT NULL,
        greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0),
        least(greatest(date_part('epoch', h.last_success_at), 0) * 1e6, 1e18)::bigint,
@@ -107,9 +110,10 @@ LEFT JOIN LATERAL (
     WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
 ) AS h ON true
 LEFT JOIN LATERAL (
-    SELECT min(q.due_at) FILTER (WHERE q.stage = 'fresh') AS fresh, bool_or(q.stage <> 'fresh') AS retries
+    SELECT min(q.due_at) FILTER (WHERE q.stage = 'fresh') AS fresh, bool_or(q.stage <> 'fresh') AS retries,
+           min(hashtextextended(concat_ws(' ', extract(epoch FROM d.created_at), d.url, h.resumes), 0)) AS version
     FROM (
-        SELECT d.tenant, d.stream, d.unordered, d.disabled_at FROM destinations d
+        SELECT d.tenant, d.stream, d.unordered, d.disabled_at, d.created_at, d.url FROM destinations d
         WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream ORDER BY d.stream LIMIT 1
     ) AS d
     CROSS JOIN LATERAL ({due_pushes}) AS q
@@ -307,12 +311,11 @@ class Concurrency:
     def has_room(self, due: Due) -> bool:
         """Whether enough permits are free to make a claim for the destination worthwhile."""
         destination = due.tenant, due.stream
-        # Any change of `resumes` replaces the flow, because a failover can lower it. Pushes in flight keep the old one.
-        if due.resumes and due.resumes != self.get_flow(*destination).resumes:
-            self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
         # A worker must yield even if it has never pushed to the destination.
-        flow = self.get_flow(*destination) if due.sole_worker else self._flows.get(destination)
+        flow = self.get_flow(*destination, due.version) if due.sole_worker else self._flows.get(destination)
         if flow:
+            if due.version not in (0, flow.version):  # Pushes in flight keep the old flow.
+                flow = self._flows[destination] = Flow(self._per_destination, self._clock(), due.version)
             waiting_since_us = 0 if due.retries_due else due.fresh_from_us
             must_yield = due.sole_worker not in (0, self.worker_id)
             flow.on_scanned(due.last_success_us, waiting_since_us, self._clock(), must_yield=must_yield)
@@ -355,13 +358,13 @@ class Concurrency:
         if stream in self.quick[tenant]:
             self._set_slowness(tenant, stream, QUICK_IN_A_ROW + 1)
 
-    def get_flow(self, tenant: str, stream: int) -> Flow:
-        """Return the destination's flow control, which lowers its limit while the receiver is overloaded or down."""
+    def get_flow(self, tenant: str, stream: int, version: int = 0) -> Flow:
+        """Return the destination's flow control. If there is none, create it for this `Due.version`."""
         flow = self._flows.get((tenant, stream))
         if flow is None:
             if len(self._flows) >= MAX_FLOWS:
                 self._evict_flow()
-            flow = self._flows[tenant, stream] = Flow(self._per_destination, self._clock())
+            flow = self._flows[tenant, stream] = Flow(self._per_destination, self._clock(), version)
             self._flow_order[tenant].append(stream)
         return flow
 

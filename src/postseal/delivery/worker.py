@@ -379,8 +379,9 @@ class Worker:
         permits = Counter(self._concurrency.acquire(tenant, streams, queue.MAX_CLAIMED, failing))
         if not permits:
             return dues
-        limits = self._split_permits(tenant, [due for due in dues if due.stream in permits], permits)
-        flows = {stream: self._concurrency.get_flow(tenant, stream) for stream in permits}
+        served = [due for due in dues if due.stream in permits]
+        limits = self._split_permits(tenant, served, permits)
+        flows = {due.stream: self._concurrency.get_flow(tenant, due.stream, due.version) for due in served}
         batch.renewed_s, token = self._clock(), uuid4()
         claim = partial(queue.claim, tenant=tenant, limits=limits, mode="push", lease_s=lease_s, commit=True)
         try:

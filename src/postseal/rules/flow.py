@@ -62,11 +62,12 @@ class Flow:
        A pause that follows a success extends this wait.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
-    may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
+    may be local to one machine. An operator ends a pause by raising `resumes`. That changes the destination's
+    `version`, and the worker then replaces the flow.
     """
 
-    def __init__(self, concurrency: int, now_s: float, resumes: int = 0) -> None:
-        self.resumes = resumes
+    def __init__(self, concurrency: int, now_s: float, version: int = 0) -> None:
+        self.version = version
         self.paused_until_s = -inf
         self.limited_s = -inf  # the time of the latest success that showed a rate limit
         self.sends_alone = False  # stored with each success, so that the other workers yield

@@ -16,9 +16,10 @@ from postseal.database.pool import Database, Part
 from postseal.delivery.destination_secrets import Targets
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.push.secrets import DeploymentKey, Scheme, Secret
-from postseal.delivery.schedule import RoundRobin, TenantScheduler
+from postseal.delivery.schedule import Concurrency, RoundRobin, TenantScheduler
 from postseal.delivery.worker import Counts, Worker, WorkerConfig
 from postseal.rules.delivery import AttemptResult, Backoff
+from postseal.rules.flow import Flow
 
 KEY = DeploymentKey(bytes(range(32)))
 SHARED = Secret(Scheme.V1, bytes(range(32)))
@@ -219,6 +220,12 @@ async def run_batch(worker: Worker) -> Counts:
     report = await worker.run_once()
     assert report is not None
     return report.counts
+
+
+async def prepare_flow(concurrency: Concurrency, database: Database) -> Flow:
+    """Create the flow control of the only destination that has deliveries due."""
+    [due] = await RoundRobin(database, StillClock()).next_batch(lambda _: True)
+    return concurrency.get_flow(due.tenant, due.stream, due.version)
 
 
 def time_out_batches(worker: Worker) -> None:

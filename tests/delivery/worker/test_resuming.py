@@ -5,7 +5,19 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from queueing import NOWHERE, FakeSender, StillClock, answering, batch_worker, fill, make_destination, run_batch, sql
+from queueing import (
+    NOWHERE,
+    FakeSender,
+    StillClock,
+    answering,
+    batch_worker,
+    fill,
+    make_all_due,
+    make_destination,
+    prepare_flow,
+    run_batch,
+    sql,
+)
 from structlog.testing import capture_logs
 
 from fleet import local_operator
@@ -16,7 +28,7 @@ from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.destinations import DestinationChange, DestinationName, change_destination, enable_destination
 from postseal.delivery.pending import PendingDeliveries, cancel_all, send_all_now
 from postseal.delivery.push.http import PushRequest
-from postseal.delivery.schedule import Due
+from postseal.delivery.schedule import Due, RoundRobin
 from postseal.delivery.worker import Counts, Worker
 from postseal.registry.operation import Operator
 from postseal.rules.delivery import AttemptResult, Code, Verdict
@@ -192,7 +204,7 @@ async def test_a_url_change_between_claim_and_push_leaves_no_pause(
 
     async def change_then_sign(*arguments: Any) -> None:
         await change_destination(operator, MOVE)
-        one._concurrency.has_room(Due("acme", stream, fresh_due=True, retries_due=False, resumes=1))
+        one._concurrency.has_room(Due("acme", stream, fresh_due=True, retries_due=False, version=1))
         await sign(*arguments)
 
     stream, clock = make_destination(access, queued=1).stream, StillClock()
@@ -203,6 +215,34 @@ async def test_a_url_change_between_claim_and_push_leaves_no_pause(
         await run_batch(one)
     clock.now_s += 0.5
     assert await run_batch(one) == Counts(claimed=1, delivered=1)
+
+
+@pytest.mark.parametrize("failure", [THROTTLED, AttemptResult(Code.CONNECT_FAILED)])
+@pytest.mark.parametrize(
+    "failover",
+    [
+        "UPDATE destinations SET created_at = clock_timestamp()",
+        "UPDATE destinations SET url = 'https://elsewhere.example/hook'",
+        "UPDATE destination_health SET resumes = 0",
+    ],
+    ids=["reused-stream-id", "reused-counter", "lost-change"],
+)
+async def test_a_pause_ends_with_the_destination_that_a_failover_has_lost(
+    access: Access, database: Database, failure: AttemptResult, failover: str
+):
+    make_destination(access, queued=1)
+    sql(access, "UPDATE destination_health SET resumes = 1")
+    clock = StillClock()
+    one = batch_worker(database, answering(failure), clock=clock)
+    await run_batch(one)
+    sql(access, "UPDATE destination_health SET paused_until = NULL")
+    make_all_due(access)
+    clock.now_s += 0.2
+    assert await one.run_once() is None  # The worker remembers the pause.
+    sql(access, failover)
+    clock.now_s += 0.2
+    one._scheduler = RoundRobin(database, clock)  # A new scheduler scans at once.
+    assert (await run_batch(one)).claimed == 1
 
 
 async def test_a_push_in_flight_cannot_pause_the_device_that_takes_over_its_name(access: Access, database: Database):
@@ -326,8 +366,9 @@ async def test_a_rate_limit_that_one_worker_has_seen_costs_no_attempt_in_another
     destination, clock = make_destination(access, queued=1), StillClock()
     sql(access, "UPDATE destinations SET unordered = NOT %s", [is_ordered])
     first = batch_worker(database, FakeSender(accept), clock=clock)
+    flow = await prepare_flow(first._concurrency, database)
     for _ in range(2):
-        first._concurrency.get_flow("acme", destination.stream).record(failure, began_s=clock(), now_s=clock())
+        flow.record(failure, began_s=clock(), now_s=clock())
         clock.now_s += 1.5
     assert (await run_batch(first)).delivered == 1
     fill(access, destination, 1, limit=1)

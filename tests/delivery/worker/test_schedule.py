@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from queueing import StillClock, make_destination, sql
+from queueing import StillClock, make_destination, prepare_flow, sql
 
 from outgoing import Destination
 from postseal.database.access import Access
@@ -258,7 +258,8 @@ async def test_a_growing_pause_is_shared_only_while_no_worker_succeeds(
 ):
     """A receiver took one request at a time. The worker that kept coming second paused all workers for minutes."""
     concurrency = Concurrency(total=100, per_destination=10, clock=clock)
-    flow = concurrency.get_flow("acme", with_deliveries(access, "acme", "a")[0].stream)
+    with_deliveries(access, "acme", "a")
+    flow = await prepare_flow(concurrency, database)
     stored: list[float] = []
     for has_succeeded, requested_s in [(True, None), (True, None), (True, 3.0), (False, None), (False, None)]:
         if has_succeeded:

@@ -17,6 +17,7 @@ from queueing import (
     make_all_due,
     make_destination,
     make_worker,
+    prepare_flow,
     row_of,
     run_batch,
     sql,
@@ -330,9 +331,10 @@ async def test_retry_after_pauses_all_workers_until_an_operator_resumes(
 
 async def test_frequent_503s_cost_no_attempts(access: Access, database: Database):
     """Behind `limit_req` of nginx, deliveries with few attempts became dead letters."""
-    destination, clock = make_destination(access, queued=1, limit=2), StillClock()
+    make_destination(access, queued=1, limit=2)
+    clock = StillClock()
     one = batch_worker(database, answering(AttemptResult(Code.STATUS_5XX, status=503)), clock=clock)
-    flow = one._concurrency.get_flow(destination.tenant, destination.stream)
+    flow = await prepare_flow(one._concurrency, database)
     for earlier in (AttemptResult(Code.STATUS_5XX, status=503),) * 2 + (AttemptResult(),):
         flow.record(earlier, began_s=clock.now_s, now_s=clock.now_s)
         clock.now_s += 1.5
@@ -355,10 +357,12 @@ async def test_the_attempt_limit_applies_while_every_response_is_503(access: Acc
 
 
 async def test_the_circuit_breaker_probes_with_the_newest_delivery(access: Access, database: Database):
-    destination, clock = make_destination(access, queued=100), StillClock()
+    make_destination(access, queued=100)
+    clock = StillClock()
     sql(access, "UPDATE queue SET due_at = now() - (100 - sequence) * interval '1 minute'")
     one = batch_worker(database, answering(AttemptResult(Code.STATUS_4XX, status=403)), clock=clock)
-    while not one._concurrency.get_flow(destination.tenant, destination.stream).is_probing:
+    flow = await prepare_flow(one._concurrency, database)
+    while not flow.is_probing:
         await run_batch(one)
     sql(access, "UPDATE queue SET due_at = now() WHERE stage = 'retry'")
     assert await one.run_once() is None
@@ -385,7 +389,7 @@ async def test_probes_find_the_payloads_that_do_not_hang_the_receiver(
         return AttemptResult(None if request.delivery in good_ids else Code.SEND_TIMEOUT)
 
     one = batch_worker(database, FakeSender(answer), clock=clock)
-    flow = one._concurrency.get_flow(destination.tenant, destination.stream)
+    flow = await prepare_flow(one._concurrency, database)
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=clock.now_s - 15, now_s=clock.now_s)
     for _ in range(probes):
         clock.now_s += 15
