@@ -78,6 +78,30 @@ async def test_a_worker_logs_that_its_clock_is_wrong(setting: Setting, monkeypat
         await logged(worker, "clocks_differ")
 
 
+HANGING_DNS = """
+import _socket, os, threading
+def hang(host, *arguments, real=_socket.getaddrinfo, **options):
+    if host == "receiver.example":
+        os.write(2, b'{"event": "lookup_hangs"}\\n')
+        threading.Event().wait()
+    return real(host, *arguments, **options)
+_socket.getaddrinfo = hang
+"""
+
+
+async def test_a_hanging_lookup_does_not_delay_the_exit(
+    access: Access, setting: Setting, monkeypatch: pytest.MonkeyPatch
+):
+    (setting.folder / "sitecustomize.py").write_text(HANGING_DNS)
+    environment = setting.environment | {"PYTHONPATH": str(setting.folder), "POSTSEAL_STOP_GRACE_S": "0.1"}
+    monkeypatch.setattr(Setting, "environment", environment)
+    make_destination(access, queued=1)
+    async with setting.worker() as worker:
+        await logged(worker, "lookup_hangs")
+        await stop(worker)
+    assert stages(access) == {"fresh": 1}
+
+
 async def test_a_kill_while_sending_causes_redelivery_with_the_same_id(
     access: Access, setting: Setting, receiver: Receiver
 ):

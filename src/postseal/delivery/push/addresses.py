@@ -8,13 +8,15 @@ import _socket
 import asyncio
 import re
 import socket
+import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import partial
 from http import HTTPStatus
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from itertools import islice, zip_longest
+from queue import SimpleQueue
 from typing import NamedTuple
 from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
@@ -226,7 +228,8 @@ class Resolver:
     ) -> None:
         self._allowed, self._denied = allowed, denied
         self._queue_timeout_s, self._timeout_s = queue_timeout_s, timeout_s
-        self._threads = ThreadPoolExecutor(MAX_THREADS, "postseal-lookup")
+        self._threads = 0  # An executor's threads would delay the process's exit while a lookup hangs.
+        self._lookups = SimpleQueue[tuple[str, Future[_Vetted]] | None]()
         self._running: dict[_Query, asyncio.Future[_Vetted]] = {}
         self._queues = WeakValueDictionary[tuple[str, bool], asyncio.Lock]()  # by tenant and whether the name is slow
         self._is_slow = Cache[_Query, bool](entries=10_000, ttl_s=600, clock=time.monotonic)
@@ -252,8 +255,17 @@ class Resolver:
         )
 
     def close(self) -> None:
-        """Shut the threads down. A hanging lookup does not delay this call, but it delays the process's exit."""
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        """Let the threads end after their lookups, without waiting for them."""
+        for _ in range(self._threads):
+            self._lookups.put(None)
+        self._threads = 0
+
+    def _serve(self) -> None:
+        for host, lookup in iter(self._lookups.get, None):
+            try:
+                lookup.set_result(self._vet(_getaddrinfo(host)))
+            except Exception as error:  # noqa: BLE001 - the caller handles it
+                lookup.set_exception(error)
 
     def _vet(self, addresses: Sequence[str]) -> _Vetted:
         if not addresses:
@@ -278,13 +290,16 @@ class Resolver:
                 return recent
             raise ResolverBusy from None
         if query not in self._running:
-            started_s = time.monotonic()
-            try:
-                lookup = self._threads.submit(lambda: self._vet(_getaddrinfo(query[1])))
-            except RuntimeError:  # The process has reached its limit on threads.
-                raise ResolverBusy from None
+            started_s, lookup = time.monotonic(), Future[_Vetted]()
+            if len(self._running) >= self._threads:
+                try:
+                    threading.Thread(target=self._serve, name="postseal-lookup", daemon=True).start()
+                except RuntimeError:  # The process has reached its limit on threads.
+                    raise ResolverBusy from None
+                self._threads += 1
             self._running[query] = asyncio.wrap_future(lookup)
             self._running[query].add_done_callback(lambda _: self._on_done(query, started_s))
+            self._lookups.put((query[1], lookup))
         if recent and self._is_slow.peek(query):
             return recent
         async with asyncio.timeout(self._timeout_s):
