@@ -7,6 +7,7 @@ import socket
 import ssl
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
+from functools import cache
 from importlib.util import find_spec
 from random import shuffle
 from typing import TYPE_CHECKING, Any, cast
@@ -27,6 +28,7 @@ PING_EVERY_S = 10  # Two missed responses close the connection.
 CLOSE_TIMEOUT_S = 1.0
 URL_SEPARATOR = re.compile(r",\s*(?=\w+://)")  # A password can contain a comma, but no slash.
 STATUS_LINE = re.compile(rb"NATS/1\.0 (\d{3})")
+VALID_SUBJECT = re.compile(rb"[!-~]*")
 DENIAL = re.compile(r'permissions violation for (?:subscription|publish to "(?P<subject>[^"]*))')  # In lower case.
 
 
@@ -98,9 +100,24 @@ class _Requests:
                 scope.reschedule(0)
 
 
+@cache
+def _correct_parser() -> None:
+    """Make the library split a message's first line only at spaces and tabs, as the broker does.
+
+    A publisher could otherwise stop the reader with other whitespace in a subject. The patterns are global, so this
+    affects all of the process's connections.
+    """
+    from nats.protocol import parser  # noqa: PLC0415
+
+    for name in ("MSG_RE", "HMSG_RE"):
+        pattern = getattr(parser, name).pattern.replace(rb"[^\s]", rb"[^ \t\n]")
+        setattr(parser, name, re.compile(pattern.replace(b"[^\\S\r\n]", rb"\s").replace(rb"\s", rb"[ \t]")))
+
+
 def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> Client:  # noqa: C901 - a class
     from nats.aio.client import Client  # noqa: PLC0415
 
+    _correct_parser()
     requests = _Requests()
 
     class GuardedClient(Client):
@@ -155,7 +172,7 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
         async def _process_msg(self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes) -> None:
             if max_message_bytes is None or len(data) <= max_message_bytes:
                 # The library stops reading permanently at a subject that is not UTF-8.
-                subject, reply = (name if name.isascii() else b"" for name in (subject, reply))
+                subject, reply = (name if VALID_SUBJECT.fullmatch(name) else b"" for name in (subject, reply))
                 await super()._process_msg(sid, subject, reply, data, headers)
 
     return GuardedClient()

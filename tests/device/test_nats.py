@@ -283,6 +283,21 @@ async def test_only_the_status_of_a_header_is_parsed(broker: Broker, client: Cli
         assert (await messages.next_msg(WAIT_LIMIT_S)).headers == {"Status": "100"}
 
 
+@pytest.mark.parametrize("size_bytes", [12, 10_000])
+@pytest.mark.parametrize("has_header", [False, True])
+async def test_control_characters_in_a_subject_do_not_stop_the_reader(
+    broker: Broker, client: Client, has_header: bool, size_bytes: int
+):
+    """The library split a subject at a vertical tab, and then closed the connection or stopped reading."""
+    messages, data = await client.subscribe("in.*"), b"NATS/1.0\r\n\r\n".ljust(size_bytes)
+    await client.jetstream().account_info()  # The round trip confirms the subscription.
+    verb, sizes = (b"HPUB", b"12 %d" % size_bytes) if has_header else (b"PUB", b"%d" % size_bytes)
+    for name in (b"a\vb", b"a\fb", b"a\rb", b"a\v", b"\f1\f2", b"a\x01", b"a\x7f", b"\v" * 1000):
+        broker.send_raw("service", b"%b in.%b re.%b %b\r\n%b\r\n" % (verb, name, name, sizes, data))
+        message = await messages.next_msg(WAIT_LIMIT_S)
+        assert (message.subject, message.reply) == ("", "")
+
+
 async def test_stream_keeps_no_message_ids_and_no_oversized_messages(client: Client):
     """The broker kept every `Nats-Msg-Id` in memory for two minutes, outside the stream's limits."""
     await inbound.ensure_consumer(client)
@@ -374,11 +389,12 @@ async def test_poison_is_dropped_and_chooses_no_subject(plane: Plane, broker: Br
     for header in (b"x", b"NATS/1.0 \xff\xff\xff\r\n\r\n", b"NATS/1.0 408\r\n\r\n"):
         broker.send_raw("device", b"HPUB %b %d %d\r\n%b\r\n" % (ACME.encode(), len(header), len(header), header))
     batch = Exchange.start(key.public).encrypt_batch(b"Bearer wrong", b"{")
-    for tenant in (b"\xff", b"x" * 4050):  # The broker would close the connection for a reply subject of this length.
+    too_long = b"x" * 4050  # The broker would close the connection for a reply subject of this length.
+    for tenant in (b"\xff", b"a\vb", too_long):
         broker.send_raw("device", b"PUB postseal.envelopes.%b %d\r\n%b\r\n" % (tenant, len(batch), batch))
     sensor = fleet.enrol(plane.access)
     assert await ask(client, key, sensor.token.reveal(), sensor.envelope(1)) == ["accepted"]
-    assert await broker.drained() == 11  # The broker refuses the largest message.
+    assert await broker.drained() == 12  # The broker refuses the largest message.
     assert victim.pending_msgs == 0
 
 
