@@ -737,6 +737,15 @@ async def test_the_log_keeps_the_cause_of_a_failure(single: Database) -> None:
     assert (divided["sqlstate"], divided["why"]) == ("22012", None)
 
 
+async def test_a_pooler_that_changes_to_statement_mode_fails_a_request_at_once(single: Database) -> None:
+    """Regression: the retries outlasted the readiness probe, which then blamed the database's load."""
+    refusal = "the server ended the session: transaction blocks not allowed in statement pooling mode"
+    work = AsyncMock(side_effect=[transaction.NotBegun(refusal), None])
+    with capture_logs() as logged, pytest.raises(Unavailable, match="database_failed"):
+        await single.exchange(work, tenant=None, kind="step")
+    assert [line["why"] for line in logged] == [f"{refusal}. Set PgBouncer's pool_mode to transaction"]
+
+
 async def test_a_login_that_times_out_closes_its_socket():
     """Regression: the socket stayed open until a garbage collection, and the server kept a connection slot for it."""
     with socket.create_server(("127.0.0.1", 0)) as silent:

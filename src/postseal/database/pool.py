@@ -21,7 +21,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database import arrays
 from postseal.database.exchange import SESSION_ENDED
 from postseal.database.schema import read_schema_words
-from postseal.database.session import NotConnected, Session, first_line
+from postseal.database.session import CONNECT_ADVICE, STATEMENT_MODE, NotConnected, Session, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     Connection,
@@ -473,9 +473,9 @@ class Database:
                     try:
                         async with self._borrow(give_up_s - clock()) as connection:
                             return await within_deadline(connection, run(connection), DATABASE_DEADLINE_S)
-                    except NotBegun:
+                    except NotBegun as error:
                         # After a failover every pooled connection may be dead, even if its socket looks open.
-                        if clock() > give_up_s:
+                        if clock() > give_up_s or STATEMENT_MODE in str(error):
                             raise
         except psycopg.OperationalError as error:
             if isinstance(error, PoolTimeout):
@@ -510,7 +510,8 @@ def explain_failure(error: psycopg.Error) -> str | None:
     """Return the cause of a timeout or a lost connection. The messages of other errors may quote a row."""
     is_from_client = isinstance(error, psycopg.OperationalError) and not error.sqlstate
     if is_from_client or (error.sqlstate or "").startswith(SESSION_ENDED):
-        return first_line(error)
+        cause = first_line(error)
+        return f"{cause}. {CONNECT_ADVICE[STATEMENT_MODE]}" if STATEMENT_MODE in cause else cause
     return TIMEOUTS.get(error.sqlstate)
 
 

@@ -83,6 +83,7 @@ UNUSABLE_ADVICE = (
     "Do not restart an earlier primary. Rebuild it as a standby, or remove it from database_url."
 )
 SERVER_FULL = "too many (clients|connections)|remaining connection slots|no more connections"
+STATEMENT_MODE = "statement pooling mode"
 CONNECT_ADVICE: Final = {
     SERVER_FULL: "Close other sessions, or raise the connection limit",
     "on socket .*Connection refused": "Check that PostgreSQL is running, and see its log",
@@ -92,7 +93,7 @@ CONNECT_ADVICE: Final = {
     # psycopg also gives this text if a distant server refuses the connection, or does not respond.
     "closed the connection unexpectedly": "Check that PostgreSQL is running and reachable, and see its log",
     "failed to resolve host": "Check the host in `database_url`, and this machine's DNS",
-    "statement pooling mode": "Set PgBouncer's pool_mode to transaction",
+    STATEMENT_MODE: "Set PgBouncer's pool_mode to transaction",
     "bouncer config error": "See PgBouncer's log, and check its `auth_query` and `auth_user`",
     "permission denied for database": "Grant CONNECT on the database to the owner and to each role in the roles file",
     "is a standby": "Check that `database_url` includes the primary",
