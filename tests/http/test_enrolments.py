@@ -6,8 +6,9 @@ import json
 import socket
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
-from unittest.mock import Mock, create_autospec
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -18,7 +19,6 @@ import fleet
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.device.keys import SigningKey
-from postseal.limits import RateLimiter
 from postseal.registry import enrolment
 from postseal.registry.devices import new_code
 from postseal.settings import Settings
@@ -165,13 +165,32 @@ def test_each_device_of_a_fleet_code_pays_for_its_projects(site: Site, projects:
     assert [enrol(site, each, peer="192.0.2.22").status for each in documents] == statuses
 
 
-def test_an_abandoned_enrolment_pays_for_its_projects(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_enrolments_pay_for_their_projects(site: Site) -> None:
+    """Regression: a whole burst of enrolments ran before the first one was charged."""
+    code, names = "psf_" + "c" * 43, [f"crowd-{number}" for number in range(10 * BURST)]
+    documents = [wanted(code, name, ed25519.generate()) | {"device": name} for name in names[:2]]
+    waiting = """
+    SELECT DISTINCT pid FROM pg_locks JOIN pg_database d ON d.oid = database
+    WHERE datname = current_database() AND pg_blocking_pids(pid) <> '{}'
+    """
+    with as_owner(site.access) as owner, ThreadPoolExecutor(2) as threads:
+        owner.execute("INSERT INTO projects (tenant, project) SELECT 'acme', unnest(%s::text[])", [names])
+        insert = "INSERT INTO fleet_codes VALUES ('acme', 'crowd', %s, %s, 100, 0, '2100-01-01')"
+        owner.execute(insert, [hashlib.sha256(code.encode()).digest(), names])
+        with owner.transaction():
+            owner.execute("SELECT FROM fleet_codes WHERE fleet = 'crowd' FOR UPDATE")
+            answers = threads.map(lambda document: enrol(site, document, peer="192.0.2.23"), documents)
+            until(lambda: owner.execute(waiting).rowcount == 2)
+        enrolled, refused = sorted(answers, key=lambda answer: answer.status)
+        assert (enrolled.status, refused.status) == (200, 429)
+        assert refused.reason == "peer_rate_limited"
+        assert owner.execute("SELECT enrolled FROM fleet_codes WHERE fleet = 'crowd'").fetchall() == [(1,)]
+
+
+def test_an_abandoned_enrolment_pays_for_its_projects(site: Site) -> None:
     """The rollback leaves the code unused, so each permit could write and undo the rows of a thousand projects."""
     code, peer, projects = invite(site, "gone"), "192.0.2.20", [f"p{number}" for number in range(20 * BURST)]
     document = wanted(code, "gone", ed25519.generate())
-    monkeypatch.setattr(
-        RateLimiter, "charge", charge := create_autospec(RateLimiter.charge, side_effect=RateLimiter.charge)
-    )
     headers = {"content_type": "application/json", "x_forwarded_for": peer}
     blocked = "SELECT FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
     with as_owner(site.access) as owner:
@@ -182,7 +201,7 @@ def test_an_abandoned_enrolment_pays_for_its_projects(site: Site, monkeypatch: p
             with socket.create_connection(("127.0.0.1", site.port)) as client:
                 client.sendall(request("POST", "/v1/enrolments", json.dumps(document).encode(), **headers))
                 until(lambda: owner.execute(blocked).rowcount)
-            until(lambda: charge.called)
+            until(lambda: not owner.execute(blocked).rowcount)
     assert enrol(site, document, peer=peer).status == 429
     assert enrol(site, document, peer="192.0.2.21").status == 200
 

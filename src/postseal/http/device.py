@@ -1,5 +1,6 @@
 """Endpoints for devices: enrolment, renewals, reports, and the tenant's public signing keys."""
 
+import math
 import time
 from typing import Annotated, Literal
 from uuid import UUID
@@ -26,7 +27,7 @@ from postseal.http.routing import (
 )
 from postseal.limits import Rate, RateLimiter
 from postseal.registry import enrolment
-from postseal.registry.authentication import Caller, RateLimited, Role, caller_key
+from postseal.registry.authentication import PEER_WAIT_S, Caller, RateLimited, Role, caller_key
 from postseal.registry.devices import code_hash
 from postseal.registry.fields import Id, milliseconds
 from postseal.registry.kinds import read_kind_names
@@ -222,7 +223,15 @@ class DeviceEndpoints:
         tenant = await enrolment.find_tenant(self._service.admin, body.code, public_key, proof, name)
         # Every attempt takes one of the peer's permits first. Each code has its own permits once its proof is valid.
         charged = await authenticator.charge(request.peer, proven=digest.hex() if digest and tenant else "")
-        projects: list[str] = []
+
+        def charge_projects(projects: list[str]) -> None:
+            """Charge before the rows are written, so that concurrent enrolments see the debt. A rollback also pays."""
+            if permits := len(projects) // PROJECTS_PER_PERMIT:
+                # Requests that wait for a permit cause a debt of up to PEER_WAIT_S.
+                if not (quota := authenticator.limiter.take(charged, 0, within_s=PEER_WAIT_S)).granted:
+                    raise RateLimited(Reason.PEER_RATE_LIMITED, quota, new_correlation_id())
+                authenticator.limiter.take(charged, permits, within_s=math.inf)
+
         try:
             enrolled = await enrolment.enrol(
                 self._service.admin,
@@ -234,13 +243,11 @@ class DeviceEndpoints:
                 overlap_s=settings.rotation_overlap_s,
                 max_pending=settings.max_pending,
                 name=name,
-                on_register=projects.extend,
+                on_register=charge_projects,
             )
         except Unavailable:
             authenticator.refund(charged)
             raise
-        finally:  # An enrolment that is rolled back has also written its rows.
-            authenticator.limiter.charge(charged, len(projects) // PROJECTS_PER_PERMIT)
         device = EnrolledDevice(
             tenant=enrolled.tenant,
             tenant_created_at_us=enrolled.tenant_created_at_us,

@@ -153,7 +153,7 @@ async def enrol(
     """Exchange a code, an Ed25519 public key and a proof of possession for a device's credential.
 
     `tenant` is the result of `find_tenant`, which verifies the proof. A fleet code needs the device's `name`.
-    `on_register` gets the device's projects before their rows are written.
+    `on_register` gets the device's projects before their rows are written. It can raise to refuse the enrolment.
 
     `max_pending` limits each of the device's pull destinations. If the device's projects change, its other keys and
     credentials end after `overlap_s` seconds. Raises Unavailable, and Refused `enrolment_refused` with the same message
