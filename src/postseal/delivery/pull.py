@@ -118,6 +118,15 @@ RETURNING m.delivery::text, m.project, q.attempt, q.expires_at <= statement_time
 """.replace("{leased}", _LEASED.format(condition="true"))
 
 
+class Renewal(Struct, frozen=True):
+    """A row of RENEW_LEASES."""
+
+    delivery: str
+    project: str
+    attempt: int
+    has_expired: bool
+
+
 class PullVerdict(StrEnum):
     """The result that a device reports for a delivery."""
 
@@ -272,16 +281,13 @@ class PullQueue:
 
         return await self._database.transact(read, tenant=caller.tenant)
 
-    async def renew_leases(self, caller: Caller, token: UUID) -> list[tuple[str, str, int, bool]]:
-        """Restart the leases with this token, except those of expired deliveries. Raises RateLimited.
-
-        Return the delivery, project and attempt of each lease, and whether the delivery has expired.
-        """
+    async def renew_leases(self, caller: Caller, token: UUID) -> list[Renewal]:
+        """Restart the leases with this token. Those of expired deliveries are only listed. Raises RateLimited."""
         self._take_permit(caller)
         parameters = await self._lease_parameters(caller, token)
 
-        async def renew(connection: Connection) -> list[tuple[str, str, int, bool]]:
-            return await (await execute_indexed(connection, RENEW_LEASES, parameters)).fetchall()
+        async def renew(connection: Connection) -> list[Renewal]:
+            return [Renewal(*row) async for row in await execute_indexed(connection, RENEW_LEASES, parameters)]
 
         return await self._database.transact(renew, tenant=caller.tenant)
 

@@ -613,8 +613,8 @@ class PullEndpoints:
             raise
         if claim.renew:
             rows = await self._queue.renew_leases(caller, token) if token else []
-            renewed = [OmittedDelivery(*row[:3]) for row in rows if not row[3]]
-            expired = [OmittedDelivery(*row[:3]) for row in rows if row[3]]
+            renewed = [OmittedDelivery(row.delivery, row.project, row.attempt) for row in rows if not row.has_expired]
+            expired = [OmittedDelivery(row.delivery, row.project, row.attempt) for row in rows if row.has_expired]
             return ClaimedDeliveries([], self._lease_s, destinations.disabled, renewed, expired or UNSET)
         if token and claim.release:
             await self._queue.renew_leases(caller, token)  # A lease that has run out would not be found.
