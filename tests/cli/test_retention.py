@@ -202,11 +202,16 @@ def test_serve_sweeps_unless_disabled(access: Access, device: Device) -> None:
         until(lambda: count_payloads(access) == 0)
 
 
-def test_a_manual_sweep_is_audited_with_the_user_of_sudo(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SUDO_USER", "ada")
+@pytest.mark.parametrize(
+    ("person", "audited"), [("ada", "ada"), ("jörg", r"j\xf6rg"), ("a\nb\udcff", r"a\nb\udcff"), ("a" * 65, "a" * 64)]
+)
+def test_a_manual_sweep_is_audited_with_the_user_of_sudo(
+    on_database: Cli, monkeypatch: pytest.MonkeyPatch, person: str, audited: str
+) -> None:
+    monkeypatch.setenv("SUDO_USER", person)
     on_database("sweep", "--once")
     [event] = json.loads(on_database("audit", "list", "--action", "sweep.start", "--json").out)["items"]
-    assert event["account"].endswith("/sudo:ada")
+    assert event["account"].endswith(f"/sudo:{audited}")
 
 
 def test_a_tenant_is_not_deleted_in_the_grace_period(

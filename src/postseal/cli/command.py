@@ -56,8 +56,10 @@ class Session:
             user = pwd.getpwuid(os.geteuid()).pw_name
         except KeyError:
             user = str(os.geteuid())
-        person = os.environ.get("SUDO_USER", user)
-        return f"os:{user}/sudo:{person}" if person != user and re.fullmatch("[ -~]{1,64}", person) else f"os:{user}"
+        if (person := os.environ.get("SUDO_USER") or user) == user:
+            return f"os:{user}"
+        escaped = re.sub("[^ -~]", lambda match: ascii(match[0])[1:-1], person)  # The variable can hold any bytes.
+        return f"os:{user}/sudo:{escaped[:64]}"
 
     @contextmanager
     def access(self, *, migrates: bool = False, creates: bool = False, as_owner: bool = False) -> Generator[Access]:
