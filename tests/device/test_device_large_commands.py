@@ -639,3 +639,26 @@ def test_a_download_that_gets_only_stale_responses_names_the_cache(plane: Plane,
         device.receive(print)
     [condition] = device.status().conditions
     assert (condition.code, "turn its cache off" in condition.advice) == ("command_blocked", True)
+
+
+@pytest.mark.usefixtures("small_claims")
+def test_a_throttled_claim_does_not_make_a_slow_download_count_as_throttled(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, new_threads: NewThreads
+):
+    """Regression: after one 503, no later run omitted the large command, which then delayed the other projects."""
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
+    is_downloading, may_end, refusals = threading.Event(), threading.Event(), [answer("503 X", b"<html>")]
+    stall_apollo = stalling_apollo(is_downloading, may_end)
+
+    def refuse_once(request: bytes, response: bytes) -> bytes:
+        is_refused = is_downloading.is_set() and b"/claim" in request and refusals
+        return refusals.pop() if is_refused else stall_apollo(request, response)
+
+    plane.deliver("sensor", project="apollo")
+    with proxy(refuse_once):
+        with suppress(SystemExit), device.connected(print):
+            until(lambda: device._workers.session.throttled_s > 0)
+            raise SystemExit
+        may_end.set()
+        until(lambda: not new_threads())
+    assert not any("throttles" in each.text for each in device.status().conditions)

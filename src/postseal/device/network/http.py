@@ -293,6 +293,7 @@ class HttpClient:
 
     def __init__(self, session: Session) -> None:
         self.failed_s = -math.inf  # When a request last got no response from the service.
+        self.throttled_s = -math.inf  # Like `Session.throttled_s`, but only for this client's requests.
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
         self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
@@ -640,7 +641,7 @@ class HttpClient:
     def _on_throttled(self) -> None:
         """Close the session's idle connections, because a gateway or proxy may limit the connections of an address."""
         if not self._is_long_poll:
-            self.session.throttled_s = system.uptime_s()
+            self.throttled_s = self.session.throttled_s = system.uptime_s()
         for reference in _clients.keyrefs():
             client = reference()
             if client and client.session is self.session:

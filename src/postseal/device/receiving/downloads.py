@@ -63,7 +63,7 @@ class Downloads:
                 raise
             self._give_up(first, error, pauses=http is self._http or len(self._outbox.streams()) > 1)
             return None
-        if not claim and self._claims.stop.is_set() and http.session.throttled_s > download.claim.sent_s:
+        if not claim and self._claims.stop.is_set() and http.throttled_s > download.claim.sent_s:
             problem = "a command has not arrived, and a gateway throttles requests"
             self._failures.report(first, ForeignResponse.code, problem, DELAY_ADVICE)
             return None
@@ -76,7 +76,7 @@ class Downloads:
         return claim
 
     def may_be_throttled(self) -> bool:
-        """Whether a rate limit may admit a claim, but not its download. The conditions tell that about earlier runs."""
+        """Whether a rate limit may admit a claim, but not its download. Earlier runs report that in a condition."""
         codes = [each.code for each in self._conditions.current() if each.subject.startswith("commands of")]
         return ForeignResponse.code in codes or uptime_s() <= self._http.session.throttled_s + SHORT_POLLS_S
 
