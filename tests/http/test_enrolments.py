@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, create_autospec
 from uuid import uuid4
 
 import pytest
@@ -19,6 +19,7 @@ import fleet
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.device.keys import SigningKey
+from postseal.limits import RateLimiter
 from postseal.registry import enrolment
 from postseal.registry.devices import new_code
 from postseal.settings import Settings
@@ -165,8 +166,9 @@ def test_each_device_of_a_fleet_code_pays_for_its_projects(site: Site, projects:
     assert [enrol(site, each, peer="192.0.2.22").status for each in documents] == statuses
 
 
-def test_concurrent_enrolments_pay_for_their_projects(site: Site) -> None:
+def test_concurrent_enrolments_pay_for_their_projects(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a whole burst of enrolments ran before the first one was charged."""
+    monkeypatch.setattr(RateLimiter, "refund", refund := create_autospec(RateLimiter.refund))
     code, names = "psf_" + "c" * 43, [f"crowd-{number}" for number in range(10 * BURST)]
     documents = [wanted(code, name, ed25519.generate()) | {"device": name} for name in names[:2]]
     waiting = """
@@ -185,6 +187,7 @@ def test_concurrent_enrolments_pay_for_their_projects(site: Site) -> None:
         assert (enrolled.status, refused.status) == (200, 429)
         assert refused.reason == "peer_rate_limited"
         assert owner.execute("SELECT enrolled FROM fleet_codes WHERE fleet = 'crowd'").fetchall() == [(1,)]
+    assert refund.call_count == 1  # Otherwise refused requests would use up the permits of a large fleet.
 
 
 def test_an_abandoned_enrolment_pays_for_its_projects(site: Site) -> None:

@@ -227,7 +227,7 @@ class DeviceEndpoints:
         def charge_projects(projects: list[str]) -> None:
             """Charge before the rows are written, so that concurrent enrolments see the debt. A rollback also pays."""
             if permits := len(projects) // PROJECTS_PER_PERMIT:
-                # Requests that wait for a permit cause a debt of up to PEER_WAIT_S.
+                # Tolerate the debt of the requests that still wait for their permit, which is at most PEER_WAIT_S.
                 if not (quota := authenticator.limiter.take(charged, 0, within_s=PEER_WAIT_S)).granted:
                     raise RateLimited(Reason.PEER_RATE_LIMITED, quota, new_correlation_id())
                 authenticator.limiter.take(charged, permits, within_s=math.inf)
@@ -245,7 +245,7 @@ class DeviceEndpoints:
                 name=name,
                 on_register=charge_projects,
             )
-        except Unavailable:
+        except Unavailable, RateLimited:
             authenticator.refund(charged)
             raise
         device = EnrolledDevice(
