@@ -114,11 +114,13 @@ def test_truncated_body_is_not_committed(site: Site) -> None:
 
 
 def test_slow_body_gets_408_and_is_audited_unless_anonymous(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    def forward(connection: server.Connection, forward: Callable[..., None] = server.Connection._forward) -> None:
+    def forward(
+        connection: server.HttpConnection, forward: Callable[..., None] = server.HttpConnection._forward
+    ) -> None:
         forward(connection)
         connection._cancel_timer()  # It would close the connection if the handler needs 0.1 s to start.
 
-    monkeypatch.setattr(server.Connection, "_forward", forward)
+    monkeypatch.setattr(server.HttpConnection, "_forward", forward)
     with running_site(site.access, Settings(receive_deadline_s=0.1), device=site.device) as impatient:
         for received in (b"", b"{"):
             answer = impatient.ask(open_post(site, content_length="1000") + received)

@@ -395,7 +395,7 @@ def test_response_has_date_but_no_server_header(site: Site) -> None:
 def test_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     exceeded, add = threading.Event(), server.Guard.add_unread
 
-    def add_unread(self: server.Guard, connection: server.Connection) -> None:
+    def add_unread(self: server.Guard, connection: server.HttpConnection) -> None:
         if len(self.unread) == 2:
             exceeded.set()
         add(self, connection)
@@ -419,9 +419,9 @@ def test_unread_responses_are_limited_by_their_size(
     site: Site, monkeypatch: pytest.MonkeyPatch, is_pipelined: bool
 ) -> None:
     """Slow readers of large responses took gigabytes. The largest user is dropped, although it is the newest."""
-    added, add, send = threading.Semaphore(0), server.Guard.add_unread, server.Connection._send
+    added, add, send = threading.Semaphore(0), server.Guard.add_unread, server.HttpConnection._send
 
-    def add_unread(self: server.Guard, connection: server.Connection) -> None:
+    def add_unread(self: server.Guard, connection: server.HttpConnection) -> None:
         add(self, connection)
         added.release()
 
@@ -430,7 +430,7 @@ def test_unread_responses_are_limited_by_their_size(
     monkeypatch.setattr(server, "MAX_UNREAD_BYTES", 20 << 20)
     monkeypatch.setattr(server.Guard, "add_unread", add_unread)
     monkeypatch.setattr(
-        server.Connection, "_send", lambda *args: send(*args[:2], responses.Response(200, (), next(bodies)))
+        server.HttpConnection, "_send", lambda *args: send(*args[:2], responses.Response(200, (), next(bodies)))
     )
     rival = enrol(site.access, tenant=f"greedy-{is_pipelined:d}").token.reveal()
     with Client(site.port, buffer_bytes=65536) as modest, Client(site.port, buffer_bytes=65536) as greedy:
@@ -453,15 +453,17 @@ def test_unread_responses_of_others_do_not_end_a_slow_download(
 ) -> None:
     added, add = threading.Semaphore(0), server.Guard.add_unread
 
-    def add_unread(self: server.Guard, connection: server.Connection) -> None:
+    def add_unread(self: server.Guard, connection: server.HttpConnection) -> None:
         add(self, connection)
         added.release()
 
     large = bytes(8 << 20)  # More than the kernel buffers.
     monkeypatch.setattr(server, "MAX_UNREAD", 2)
     monkeypatch.setattr(server.Guard, "add_unread", add_unread)
-    send = server.Connection._send
-    monkeypatch.setattr(server.Connection, "_send", lambda *args: send(*args[:2], responses.Response(200, (), large)))
+    send = server.HttpConnection._send
+    monkeypatch.setattr(
+        server.HttpConnection, "_send", lambda *args: send(*args[:2], responses.Response(200, (), large))
+    )
     rival = enrol(site.access, tenant=tenant).token.reveal() if tenant else None
     with ExitStack() as stack:
         clients = [stack.enter_context(Client(site.port, buffer_bytes=65536)) for _ in range(3)]
