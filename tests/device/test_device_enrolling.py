@@ -3,6 +3,7 @@
 import itertools
 from contextlib import closing
 from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -668,6 +669,22 @@ def test_enrolment_is_repeated_after_a_lost_response(plane: Plane, tmp_path: Pat
     assert b'"credential"' in lost[0]
 
 
+@pytest.mark.parametrize(("path", "max_requests"), [(b"/enrolments", 25), (b"/keys", 50)])
+def test_an_enrolment_gives_up_after_five_minutes(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: bytes, max_requests: int
+):
+    """A gateway can forward the requests that it reports as failed, and a code allows only 100 repeats."""
+    pauses = list[float]()
+    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", OUTAGE_WAIT_S)
+    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
+    monkeypatch.setattr(enrolment, "Backoff", lambda: Mock(pause_s=Mock(side_effect=chain([1], repeat(7)))))
+    failing = between(plane.url, lambda request: answer("503 X", b"<html>") if path in request else None)
+    with listening(failing) as port, pytest.raises(Unreachable, match="503"):
+        plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
+    assert 200 < sum(pauses) <= 300
+    assert len(pauses) < max_requests
+
+
 @pytest.mark.parametrize(
     ("path", "status"),
     [(b"/enrolments", "520 X"), (b"/enrolments", "503 X"), (b"/streams/", "502 X"), (b"/streams/", "429 X")],
@@ -679,14 +696,14 @@ def test_each_request_of_an_enrolment_outlasts_a_failover_or_a_rate_limit(
     pauses = list[float]()
 
     def respond(request: bytes) -> bytes | None:
-        return answer(status, b"<html>") if path in request and len(pauses) < 10 else None
+        return answer(status, b"<html>") if path in request and len(pauses) < 8 else None
 
     monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", OUTAGE_WAIT_S)
     monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
     monkeypatch.setattr(enrolment, "Backoff", lambda: Mock(pause_s=lambda _: 20))
     with listening(between(plane.url, respond)) as port:
         plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
-        assert len(pauses) == 10
+        assert len(pauses) == 8
         if path == b"/streams/":  # The home now knows the stream's sequence, so it need not wait.
             pauses.clear()
             plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}", adds_key=True)

@@ -501,7 +501,8 @@ def _redeem(
     session.credential = enrolment.credential
     try:
         next_sequences = _read_next_sequences(store, http, enrolment)
-        signing_keys = _repeat_read(partial(fetch_keyset, get, tenant, {}, 0, is_optional=True))
+        fetch = partial(fetch_keyset, get, tenant, {}, 0, is_optional=True)
+        signing_keys = _repeat_read(fetch, is_required=False)  # `get` already waits during an outage.
     except NotEnrolled as error:
         advice = "Look for a proxy that removes or changes the Authorization header. Then repeat this command."
         raise NotEnrolled(
@@ -590,11 +591,13 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
         """Pause and return True if the request should be repeated."""
         if status == HTTPStatus.TOO_MANY_REQUESTS:
             cause, limit_s = "too many enrolments come from this address", RATE_LIMIT_WAIT_S
+            min_pause_s = 0.0
         elif status and is_outage(status):
             cause, limit_s = "the service is unavailable", OUTAGE_WAIT_S
+            min_pause_s = spent_s[cause] / 3  # Send few requests, because the service may count each as a repeat.
         else:
             return False
-        pause_s = backoffs[cause].pause_s(retry_after_s)
+        pause_s = max(backoffs[cause].pause_s(retry_after_s), min_pause_s)
         spent_s[cause] += time.monotonic() - sent_s + pause_s
         if spent_s[cause] > limit_s:
             return False
