@@ -743,7 +743,8 @@ async def test_a_pooler_that_changes_to_statement_mode_fails_a_request_at_once(s
     work = AsyncMock(side_effect=[transaction.NotBegun(refusal), None])
     with capture_logs() as logged, pytest.raises(Unavailable, match="database_failed"):
         await single.exchange(work, tenant=None, kind="step")
-    assert [line["why"] for line in logged] == [f"{refusal}. Set PgBouncer's pool_mode to transaction"]
+    assert [line["why"] for line in logged] == [why := f"{refusal}. Set PgBouncer's pool_mode to transaction"]
+    assert pool.explain_failure(session.NotConnected(why)) == why
 
 
 async def test_a_login_that_times_out_closes_its_socket():

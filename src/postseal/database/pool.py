@@ -511,7 +511,8 @@ def explain_failure(error: psycopg.Error) -> str | None:
     is_from_client = isinstance(error, psycopg.OperationalError) and not error.sqlstate
     if is_from_client or (error.sqlstate or "").startswith(SESSION_ENDED):
         cause = first_line(error)
-        return f"{cause}. {CONNECT_ADVICE[STATEMENT_MODE]}" if STATEMENT_MODE in cause else cause
+        needs_advice = STATEMENT_MODE in cause and not isinstance(error, NotConnected)
+        return f"{cause}. {CONNECT_ADVICE[STATEMENT_MODE]}" if needs_advice else cause
     return TIMEOUTS.get(error.sqlstate)
 
 
