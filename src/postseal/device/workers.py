@@ -148,7 +148,8 @@ class _Upkeep:
     def __init__(self, http: HttpClient) -> None:
         self.http, self.has_found_work = http, False
         self.thread: threading.Thread | None = None
-        self.stop: threading.Event | None = None  # Only its owner may abort the steps, or they report a fault.
+        self.stop: threading.Event | None = None
+        """The stop event of the caller that started the steps. An abort by another caller would look like a fault."""
         self._wait_s = UPKEEP_WAIT_S
 
     def start(self, steps: Sequence[Callable[[], object]], stop: threading.Event, *, waits: bool = False) -> None:
