@@ -260,11 +260,25 @@ def test_signing_key_endorsed_by_the_old_key_is_trusted(
         lambda operator, _: operator.transact(signing_keys.rotate, ed25519.public_key(seed), overlap_s=60), Request()
     )
     plane.deliver("sensor")
-    monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
     if is_full:
         monkeypatch.setattr(device._store, "write", refuse)
     assert device.receive(kept.append).handled == 1
     assert len(device.status().identity.trusted) == (1 if is_full else 2)
+
+
+def test_the_commands_of_one_unknown_key_share_a_refresh(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(trust, "KEYSET_RETRY_S", 600.0)
+    device.receive(print)
+    plane.query("UPDATE destinations SET unordered = true WHERE tenant = %s RETURNING 1")
+    seed = ed25519.generate()
+    write_key(plane.signing, plane.tenant, seed)
+    plane.operate(
+        lambda operator, _: operator.transact(signing_keys.rotate, ed25519.public_key(seed), overlap_s=60), Request()
+    )
+    plane.deliver("sensor", 3, attempt_limit=1)
+    with patch.object(trust, "fetch_keyset", side_effect=KeysetRefused) as fetch:
+        device.receive(print)
+    assert (plane.states("sensor"), fetch.call_count) == (["dead"] * 3, 1)
 
 
 def test_a_new_device_claims_nothing_until_the_service_can_sign_its_key_set(
@@ -347,7 +361,7 @@ def test_an_error_is_cleared_before_the_next_long_poll(plane: Plane, device: Dev
 
 
 def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
-    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    plane: Plane, home: Path, device: Device, caplog: pytest.LogCaptureFixture
 ):
     """Both the device and its operator are notified. Pending events are kept."""
     plane.deliver("sensor")
@@ -358,7 +372,6 @@ def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     plane.operate(keys.revoke_key, KeyName(old))
     plane.operate(lambda operator, _: operator.transact(signing_keys.add, ed25519.public_key(seed)), Request())
     plane.deliver("sensor")
-    monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
     caplog.set_level("INFO", "postseal.device")
     device._home.conditions.report("receiving", "unreachable", "receiving: the connection was refused")
     assert device.receive(lambda _event: None).deferred == 1

@@ -26,7 +26,7 @@ from postseal.wire.envelope import unwrap
 from postseal.wire.payload import open_delivery
 
 KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
-KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
+KEYSET_RETRY_S: Final = 5.0  # The pause between refreshes while a key stays unknown.
 
 
 class _PublicKeys(msgspec.Struct, frozen=True):
@@ -64,6 +64,7 @@ class TrustedKeys:
         self._fetched_s = -math.inf
         self.are_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._device_keyid: str | None = None
+        self._refreshed_for_keyid: str | None = None
 
     def resume(self, identity: Identity) -> None:
         """Discard the key set of an earlier enrolment."""
@@ -87,7 +88,9 @@ class TrustedKeys:
         """Return the command if a trusted key has signed it for this device. Raises Refused and Unreachable."""
         envelope = unwrap(bytes(delivery.envelope))
         if may_refresh and (self.are_replaced or envelope.keyid not in self._read_identity().trusted):
-            self._refresh(KEYSET_RETRY_S)
+            # The key may be newer than the latest refresh, so its first command always causes another one.
+            self._refresh(KEYSET_RETRY_S if envelope.keyid == self._refreshed_for_keyid else 0.0)
+            self._refreshed_for_keyid = envelope.keyid
         own = self._read_identity()
         if self.are_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
             raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
