@@ -36,6 +36,7 @@ from postseal.delivery.destinations import NewDestination, create_destination
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.push.secrets import Verifier, load_deployment_key
 from postseal.device import Device, Unreachable
+from postseal.device.identity import read_identity
 from postseal.device.network import http
 from postseal.device.network import nats as device_nats
 from postseal.device.network.connection import Connection, LoginRefused
@@ -340,6 +341,24 @@ async def test_device_uses_http_if_its_broker_leads_to_another_cell(
         send(device, 1)
         assert device.sync(retry_for_s=0).acknowledged == 1
     assert await broker.drained() == 1
+
+
+async def test_device_uses_http_if_a_thief_uses_up_its_permits_at_the_broker(
+    access: Access, broker: Broker, client: Client, key: ServiceKey, opened: Opened, tmp_path: Path
+):
+    with running_plane(access, tmp_path, nats_url=broker.url, sync_burst=100, sync_permits_per_s=0.001) as running:
+        await broker.drained()
+        plane = await asyncio.to_thread(running.with_tenant)
+        await asyncio.to_thread(plane.enrol, tmp_path / "robbed", "sensor")
+        send(device := opened(tmp_path / "robbed", nats=broker.device_url), 1)
+        assert device.sync(retry_for_s=0).acknowledged == 1
+        device.receive(print)  # The claim proves the device's own address.
+        credential = read_identity(device._store).credential
+        for lines in (99, 1):
+            verdicts = await ask(client, key, credential, b"{\n" * lines)
+        assert verdicts == ["sync_rate_limited"]
+        send(device, 2)
+        assert device.sync(retry_for_s=0).acknowledged == 1
 
 
 async def test_device_uses_http_if_the_server_behind_the_broker_cannot_commit(

@@ -130,6 +130,31 @@ def test_a_credential_without_its_key_cannot_use_up_the_permits_of_the_device(si
         assert (send("envelope"), send("claim")) == (201, 200)
 
 
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/deliveries/claim", b'{"number":1}'),
+        (REPORT_PATH, b'{"clientVersion":"1","instance":"a","outboxes":[]}'),
+        ("/v1/device/credential", b'{"credentialId":"%s","secretHash":"%s"}' % (str(uuid4()).encode(), b"A" * 43)),
+    ],
+    ids=["claim", "report", "renewal"],
+)
+def test_replays_from_another_address_cannot_use_up_the_permits_of_the_device(
+    site: Site, monkeypatch: pytest.MonkeyPatch, path: str, body: bytes
+) -> None:
+    for name in ("RATE", "REPORT_RATE"):
+        monkeypatch.setattr(f"postseal.http.device.{name}", Rate(per_s=0.001, burst=2))
+    device = enrol(site.access, f"replayed-{path.rpartition('/')[2]}")
+    token = device.token.reveal()
+    recorded = partial(
+        request, "POST", path, body, credential=token, content_type="application/json", **device.sign(path, body)
+    )
+    with running_site(site.access, Settings(trusted_proxies=("127.0.0.1/32",)), device=device) as own:
+        assert own.ask(recorded()).status == 200
+        assert [own.ask(recorded(x_forwarded_for="198.51.100.1")).status for _ in range(12)][-1] == 429
+        assert own.ask(recorded()).status != 429
+
+
 def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:
     assert {publisher.send().status for _ in range(12)} == {201}
     repeated = delivery()

@@ -27,7 +27,7 @@ from postseal.http.routing import (
 )
 from postseal.limits import Rate, RateLimiter
 from postseal.registry import enrolment
-from postseal.registry.authentication import PEER_WAIT_S, Caller, RateLimited, Role, caller_key
+from postseal.registry.authentication import PEER_WAIT_S, RateLimited, Role, caller_key
 from postseal.registry.devices import code_hash
 from postseal.registry.fields import Id, milliseconds
 from postseal.registry.kinds import read_kind_names
@@ -261,7 +261,7 @@ class DeviceEndpoints:
 
     async def rotate_key(self, request: ApiRequest[Nothing, NextDeviceKey]) -> DeviceKeys:
         """Rotate the device's key. The request is idempotent."""
-        self._take_permit(request.caller)
+        _take_permit(self._limiter, caller_key(request.caller))
         added = await enrolment.add_key(
             self._service.admin,
             request.caller,
@@ -275,7 +275,7 @@ class DeviceEndpoints:
 
     async def renew_credential(self, request: ApiRequest[Nothing, NextCredential]) -> RenewedCredential:
         """Register the device's next credential. The current one stays valid. The request is idempotent."""
-        self._take_permit(request.caller)
+        _take_permit(self._limiter, caller_key(request.caller))
         expires_at = await enrolment.renew_credential(
             self._service.admin,
             request.caller,
@@ -315,7 +315,7 @@ class DeviceEndpoints:
     async def report(self, request: ApiRequest[Nothing, DeviceReport]) -> ReportReceipt:
         """Report the device's outbox, disk and version, for operators to see."""
         service, caller = self._service, request.caller
-        self._take_permit(caller, self._report_limiter)
+        _take_permit(self._report_limiter, caller_key(caller))
         service.inbox.require_writable()
         await service.presence.store_report(caller, request.body)
 
@@ -328,7 +328,7 @@ class DeviceEndpoints:
     async def report_fault(self, request: ApiRequest[Nothing, FaultReport]) -> Nothing:
         """Mark the device as blocked until its next report. A device without a usable key can make this request."""
         # A stolen credential is enough for this request, so it must not take the permits of signed reports.
-        self._take_permit(request.caller, self._report_limiter, caller_key(request.caller))
+        _take_permit(self._report_limiter, f"faults of {caller_key(request.caller)}")
         self._service.inbox.require_writable()
         await self._service.presence.store_fault(request.caller, request.body.code)
         return Nothing()
@@ -349,10 +349,10 @@ class DeviceEndpoints:
             await self._service.authenticator.charge(request.peer)
             raise
 
-    def _take_permit(self, caller: Caller, limiter: RateLimiter | None = None, key: str = "") -> None:
-        quota = (limiter or self._limiter).take(key or f"{caller.tenant}/{caller.device}")
-        if not quota.granted:
-            raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
+
+def _take_permit(limiter: RateLimiter, key: str) -> None:
+    if not (quota := limiter.take(key)).granted:
+        raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
 
 
 def decode_base64url(text: str, name: str) -> bytes:

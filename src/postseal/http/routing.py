@@ -226,9 +226,7 @@ class Router:
             _require_scope(current, request, path, headers)
             if signed_path is None:
                 return ""
-            signer = await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
-            self.authenticator.on_key_proven(caller, request.peer)
-            return signer
+            return await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
 
         if body is None:
             _require_scope(caller, request, path, headers)

@@ -32,7 +32,7 @@ from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
 from postseal.database.transaction import DATABASE_DEADLINE_S, Connection
 from postseal.errors import Reason, Refused, TenantFenced, Unavailable
-from postseal.limits import Cache, Quota, Rate, RateLimiter, pause_if_busy, peer_key
+from postseal.limits import Cache, Quota, Rate, RateLimiter, parse_address, pause_if_busy, peer_key
 from postseal.logs import Throttle
 from postseal.tasks import containing_cancellation, start_shared
 from postseal.wire.proofs import parse_credential, parse_signature
@@ -203,7 +203,7 @@ class Authenticator:
         """The tenants of the credentials that are exempt from the peer limit."""
         self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
         self._proven = Cache[str, tuple[int, tuple[str, ...]]](entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)
-        """By device: the number of the limit set that its first valid signature used, and its proven peers."""
+        """By device: the number of the limit set that its first proof used, and its proven peers."""
         self._reserved = Cache[tuple[str, int], str](entries=ONCE_VALID_SIZE, ttl_s=RESERVED_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[tuple[Caller | None, float]]] = {}
 
@@ -297,10 +297,10 @@ class Authenticator:
             self.limiter.refund(charged)
 
     def on_key_proven(self, caller: Caller, peer: str) -> None:
-        """Remember that a device's valid signature came from `peer`."""
+        """Remember that `peer` has the device's key. Call this for a new event or claim, which cannot be a replay."""
         device = f"{caller.tenant}/{caller.device}"
         proven_set, peers = self._proven.peek(device) or (caller.limit_set, ())
-        if peer not in peers:
+        if peer not in peers and parse_address(peer):  # Any publisher can send from the peer of the NATS broker.
             self._proven.put(device, (proven_set, (peer, *peers)[:PROVEN_PEERS]))
             self._reserved.discard((device, caller.limit_set))
 
