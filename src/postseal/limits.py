@@ -120,7 +120,7 @@ class LoopShare:
         # The timer only keeps this object alive. It gets an empty context, so that it retains no request's variables.
         asyncio.get_running_loop().call_later(KEEP_SHARE_S, lambda: self, context=Context())
 
-    async def begin(self) -> bool:
+    async def wait_for_turn(self) -> bool:
         """Wait for a new request's turn, and return whether there was a wait. Raises Unavailable."""
         if not self.charge() or self._may_burst():
             return False

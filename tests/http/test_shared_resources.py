@@ -125,7 +125,7 @@ async def work(clock: Clock, tenant: str, step_s: float, steps: int = 1) -> floa
     """Run a request whose steps each need a pass of the event loop, and return the time of its end."""
 
     async def handle() -> None:
-        await limits.share_of(tenant).begin()
+        await limits.share_of(tenant).wait_for_turn()
         for _ in range(steps):
             clock.now_s += step_s
             await asyncio.sleep(0)
@@ -153,7 +153,9 @@ async def test_a_lone_tenants_burst_queues_only_behind_its_paused_work(clock: Cl
     tenant = uuid4().hex
     await work(clock, tenant, 0.03)
     share = limits.share_of(tenant)
-    _, has_queued = await asyncio.gather(share.pause_if_busy() if is_paused else asyncio.sleep(0), share.begin())
+    _, has_queued = await asyncio.gather(
+        share.pause_if_busy() if is_paused else asyncio.sleep(0), share.wait_for_turn()
+    )
     assert has_queued == is_paused
 
 

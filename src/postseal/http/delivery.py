@@ -346,7 +346,7 @@ class SenderEndpoints:
         is_small = sum(len(item.data) for item in items) <= SMALL_BATCH_BYTES
         async with (self._small_batches if is_small else self._batches).permit(caller.tenant):
             share = share_of(caller.tenant)
-            await share.begin()
+            await share.wait_for_turn()
             for index, item in enumerate(items):
                 try:
                     valid[index] = self._parse(caller, item, item.idempotency_key)

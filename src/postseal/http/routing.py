@@ -217,7 +217,7 @@ class Router:
         request.action = action
         require_role(caller, *roles)
         share = share_of(caller.tenant)
-        has_waited = await share.begin()
+        has_waited = await share.wait_for_turn()
         path, query = _read_path(request), _read_query(request, query_type, caller.role)
 
         async def authenticate() -> str:
@@ -240,7 +240,7 @@ class Router:
         if not request.declared_bytes:
             self.authenticator.charge_caller(caller, len(raw) // BYTES_PER_PERMIT)
         if request.has_late_body:  # Many awaited bodies can arrive at once, so queue for the event loop again.
-            await share.begin()
+            await share.wait_for_turn()
         if request.has_late_body or not request.declared_bytes:
             self.authenticator.require_no_debt(caller)
         await request.reserve_decoded(raw)

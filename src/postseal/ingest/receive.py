@@ -129,7 +129,7 @@ class Inbox:
         """Return a Receipt once the envelope is committed, or a Refusal. Raises Refused and Unavailable."""
         self.require_writable()
         self._take_permits(inbound.caller, 1)  # 1
-        await share_of(inbound.caller.tenant).begin()
+        await share_of(inbound.caller.tenant).wait_for_turn()
         entry = await self._check(inbound.caller, inbound.body, {})  # 1 to 4
         if inbound.reauthenticate:
             await inbound.reauthenticate()
@@ -154,7 +154,7 @@ class Inbox:
         read_kinds: dict[str, Kinds] = {}
         share = share_of(caller.tenant)
         slow_from_s = time.monotonic() + SLOW_BATCH_S
-        await share.begin()
+        await share.wait_for_turn()
         try:
             for line in lines:
                 entries.append(await self._check(caller, line, read_kinds))  # 2 to 4

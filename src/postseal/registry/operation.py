@@ -550,7 +550,7 @@ class Operation[In: Request, Out: Struct | None]:
             await operator.transact(self._begin, request, nonce)
             # The request now holds no connection, so the tenant's limit on connections does not slow it down.
             if operator.tenant_filter:
-                await share_of(operator.tenant_filter).begin()
+                await share_of(operator.tenant_filter).wait_for_turn()
             operator.busy_projects = set()
             try:
                 result = await self.function(operator, request)
