@@ -1,6 +1,7 @@
 """Enrolment survives lost responses, keeps pending events and never sends them to another tenant."""
 
 import itertools
+import re
 from contextlib import closing
 from functools import partial
 from itertools import chain, repeat
@@ -708,6 +709,24 @@ def test_each_request_of_an_enrolment_outlasts_a_failover_or_a_rate_limit(
             pauses.clear()
             plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}", adds_key=True)
             assert len(pauses) <= enrolment.READ_REPEATS
+
+
+@pytest.mark.parametrize("path", [b"/v1/keys", b"/v1/keyset"])
+def test_the_read_of_the_signing_keys_outlasts_a_failover_that_the_service_reports(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: bytes
+):
+    pauses = list[float]()
+
+    def respond(request: bytes) -> bytes | None:
+        is_failing = re.match(rb"GET %s\b" % path, request) and len(pauses) < 3
+        return answer("503 X", problem("unavailable", status=503, retryable=True)) if is_failing else None
+
+    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", OUTAGE_WAIT_S)
+    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
+    monkeypatch.setattr(enrolment, "Backoff", lambda: Mock(pause_s=lambda _: 7))
+    with listening(between(plane.url, respond)) as port:
+        plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
+    assert len(pauses) == 3
 
 
 def test_an_enrolment_names_a_proxy_that_removes_the_credential(plane: Plane, tmp_path: Path):

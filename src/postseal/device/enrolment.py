@@ -484,9 +484,15 @@ def _redeem(
 ) -> tuple[Identity, dict[str, int]]:
     """Return the new identity, and the next sequence for each project."""
 
+    def get_once(path: str) -> Response:
+        response = http.get(path)
+        if response.problem and response.problem.retryable and response.reason != Reason.SIGNING_UNAVAILABLE:
+            response.read(object)  # Raises Unreachable, so that the request is repeated.
+        return response
+
     def get(path: str) -> Response:  # Repeat each request alone, or a strict rate limit would always stop the second.
         with naming_request(f"GET {path}"):
-            return _repeat_read(partial(http.get, path))
+            return _repeat_read(partial(get_once, path))
 
     session, url = http.session, http.session.url
     document = {"code": code, "device": device, **key.registration(tenant, device, code)}
