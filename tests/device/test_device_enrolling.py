@@ -678,11 +678,11 @@ def test_an_enrolment_gives_up_after_five_minutes(
     pauses = list[float]()
     monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", OUTAGE_WAIT_S)
     monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
-    monkeypatch.setattr(enrolment, "Backoff", lambda: Mock(pause_s=Mock(side_effect=chain([1], repeat(7)))))
+    monkeypatch.setattr(enrolment, "Backoff", lambda: Mock(pause_s=Mock(side_effect=chain([1], repeat(8)))))
     failing = between(plane.url, lambda request: answer("503 X", b"<html>") if path in request else None)
     with listening(failing) as port, pytest.raises(Unreachable, match="503"):
         plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
-    assert 200 < sum(pauses) <= 300
+    assert 285 < sum(pauses) <= 300
     assert len(pauses) < max_requests
 
 

@@ -600,7 +600,8 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
             min_pause_s = 0.0
         elif status and is_outage(status):
             cause, limit_s = "the service is unavailable", OUTAGE_WAIT_S
-            min_pause_s = spent_s[cause] / 3  # Send few requests, because the service may count each as a repeat.
+            # Send few requests, because the service may count each as a repeat. The last one is close to the limit.
+            min_pause_s = min(spent_s[cause] / 3, (limit_s - spent_s[cause]) / 2)
         else:
             return False
         pause_s = max(backoffs[cause].pause_s(retry_after_s), min_pause_s)
