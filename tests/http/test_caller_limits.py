@@ -25,10 +25,12 @@ from outgoing import decision
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, Database
 from postseal.delivery import broadcasts
+from postseal.device.report import REPORT_INTERVAL_S
 from postseal.errors import Reason, Unavailable
 from postseal.http.routing import ApiRequest
 from postseal.limits import Rate, RateLimiter
 from postseal.registry import authentication
+from postseal.registry.authentication import Authenticator
 from postseal.registry.kind_schemas import infer_schema
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -153,6 +155,33 @@ def test_replays_from_another_address_cannot_use_up_the_permits_of_the_device(
         assert own.ask(recorded()).status == 200
         assert [own.ask(recorded(x_forwarded_for="198.51.100.1")).status for _ in range(12)][-1] == 429
         assert own.ask(recorded()).status != 429
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_report_reserves_a_set_of_limits_until_the_next_report(
+    site: Site, monkeypatch: pytest.MonkeyPatch, has_moved: bool
+) -> None:
+    """The thief comes first, from many addresses. An idle device sends no event that would prove its address."""
+    device, now_s = enrol(site.access, f"idle-{has_moved:d}"), [0.0]
+    token, body = device.token.reveal(), b'{"clientVersion":"1","instance":"a","outboxes":[]}'
+    signed_report = request(
+        "POST", REPORT_PATH, body, credential=token, content_type="application/json", **device.sign(REPORT_PATH, body)
+    )
+    monkeypatch.setattr(
+        "postseal.service.compose.Authenticator", lambda *given: Authenticator(*given[:2], lambda: now_s[0])
+    )
+    monkeypatch.setattr(authentication, "CALLS", Rate(per_s=1, burst=50))
+    with running_site(site.access, Settings(trusted_proxies=("127.0.0.1/32",)), device=device) as own:
+
+        def steal(requests: int) -> int:
+            forged = (get(CALLS["device"], token, x_forwarded_for=f"192.0.2.{each % 3}") for each in range(requests))
+            return [own.ask(each).status for each in forged][-1]
+
+        if has_moved:
+            assert own.ask(post(token, device.envelope(1), x_forwarded_for="203.0.113.1")).status == 201
+        assert (steal(3), own.ask(signed_report).status) == (200, 200)
+        now_s[0] += 2 * REPORT_INTERVAL_S
+        assert (steal(36), own.ask(signed_report).status) == (429, 200)
 
 
 def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:

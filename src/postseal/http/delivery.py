@@ -611,7 +611,7 @@ class PullEndpoints:
             if repeated.highest == claim.number:
                 await self._queue.delay_repeat(caller, claim.wait)
             raise
-        self._authenticator.on_key_proven(caller, request.peer)
+        self._authenticator.on_valid_signature(caller, request.peer, is_new=True)
         if claim.renew:
             rows = await self._queue.renew_leases(caller, token) if token else []
             renewed = [OmittedDelivery(row.delivery, row.project, row.attempt) for row in rows if not row.has_expired]

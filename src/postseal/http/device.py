@@ -43,7 +43,7 @@ from postseal.wire.report import FAULT_PATH, MAX_REPORT_BYTES, REPORT_PATH, Devi
 MAX_ENROLMENT_BYTES = 4096
 PROJECTS_PER_PERMIT = 10  # For an enrolment.
 RATE = Rate(per_s=0.1, burst=60)
-"""Renewals per device. The rate is low because each renewal adds a credential or a key, and an audit event."""
+"""Renewals per device and limit set. Each renewal adds a credential or a key, and an audit event."""
 REPORT_RATE = Rate(per_s=1, burst=60)
 
 PublicKey = Annotated[str, Meta(min_length=43, max_length=43, description="An Ed25519 public key in base64url.")]
@@ -227,7 +227,7 @@ class DeviceEndpoints:
         def charge_projects(projects: list[str]) -> None:
             """Charge before the rows are written, so that concurrent enrolments see the debt. A rollback also pays."""
             if permits := len(projects) // PROJECTS_PER_PERMIT:
-                # Tolerate the debt of the requests that still wait for their permit, which is at most PEER_WAIT_S.
+                # Waiting requests have already taken permits, so allow a debt that PEER_WAIT_S can repay.
                 if not (quota := authenticator.limiter.take(charged, 0, within_s=PEER_WAIT_S)).granted:
                     raise RateLimited(Reason.PEER_RATE_LIMITED, quota, new_correlation_id())
                 authenticator.limiter.take(charged, permits, within_s=math.inf)

@@ -87,11 +87,11 @@ class EnvelopeEndpoints:
         return responses.from_verdict(verdict)
 
     def _note(self, request: Request, verdicts: list[Verdict]) -> None:
-        is_key_proven = False
+        is_new = False
         for verdict in verdicts:
             if isinstance(verdict, Refusal):
                 self._refusals.note(verdict, request.caller, request.peer)
-            elif not is_key_proven:  # A duplicate may be a replay, so it does not prove that the caller has the key.
-                is_key_proven = verdict.outcome is not Outcome.DUPLICATE
-        if is_key_proven and request.caller:
-            self._authenticator.on_key_proven(request.caller, request.peer)
+            elif not is_new:  # A duplicate may be a replay, so it does not prove that the caller has the key.
+                is_new = verdict.outcome is not Outcome.DUPLICATE
+        if is_new and request.caller:
+            self._authenticator.on_valid_signature(request.caller, request.peer, is_new=True)

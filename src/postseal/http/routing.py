@@ -226,7 +226,9 @@ class Router:
             _require_scope(current, request, path, headers)
             if signed_path is None:
                 return ""
-            return await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
+            signer = await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
+            self.authenticator.on_valid_signature(caller, request.peer, is_new=False)
+            return signer
 
         if body is None:
             _require_scope(caller, request, path, headers)

@@ -10,8 +10,8 @@ only if too many of its requests wait. A credential takes one of the peer's perm
 Envelopes and claims have their own limits per caller. All other calls share CALLS, weighted by cost.
 
 These limits apply before a signature is verified, so a stolen credential could use up a device's limits. A device
-therefore has LIMIT_SETS separate sets of limits. One set is for its proven peers, which have sent its valid
-signature. Any other peer reserves a free set, or shares the last set.
+therefore has LIMIT_SETS separate sets of limits. One set is for its proven peers, which have sent a new event or
+claim. Any other peer reserves a free set, or shares the last set. A valid signature also takes over a reserved set.
 """
 
 import asyncio
@@ -53,8 +53,8 @@ PROVEN_PEERS = 4
 """How many peers are remembered for each device."""
 LIMIT_SETS = 3
 """One set for proven peers, one that a new peer can reserve, and one shared. More would let a thief cause more load."""
-RESERVED_S = 60.0
-"""How long a set stays reserved for a peer after its last request."""
+RESERVED_S = 300.0
+"""How long a set stays reserved for a peer after its last request. An idle device reports about once a minute."""
 PEER_WAIT_S = 3.0
 """How long a request waits for a permit of its peer."""
 REFUSED_WAIT_S = 0.5
@@ -203,7 +203,7 @@ class Authenticator:
         """The tenants of the credentials that are exempt from the peer limit."""
         self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
         self._proven = Cache[str, tuple[int, tuple[str, ...]]](entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)
-        """By device: the number of the limit set that its first proof used, and its proven peers."""
+        """By device: the number of its proven peers' limit set, and those peers."""
         self._reserved = Cache[tuple[str, int], str](entries=ONCE_VALID_SIZE, ttl_s=RESERVED_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[tuple[Caller | None, float]]] = {}
 
@@ -296,13 +296,21 @@ class Authenticator:
         if charged is not None:
             self.limiter.refund(charged)
 
-    def on_key_proven(self, caller: Caller, peer: str) -> None:
-        """Remember that `peer` has the device's key. Call this for a new event or claim, which cannot be a replay."""
+    def on_valid_signature(self, caller: Caller, peer: str, *, is_new: bool) -> None:
+        """Separate the peer's limits from those of a thief. `is_new` means that the request is not a repeat.
+
+        A thief can replay a request, and can share the NATS broker's peer. These signatures earn only a reservation.
+        """
         device = f"{caller.tenant}/{caller.device}"
-        proven_set, peers = self._proven.peek(device) or (caller.limit_set, ())
-        if peer not in peers and parse_address(peer):  # Any publisher can send from the peer of the NATS broker.
-            self._proven.put(device, (proven_set, (peer, *peers)[:PROVEN_PEERS]))
+        proven_set, peers = self._proven.peek(device) or (-1, ())
+        if peer in peers:
+            return
+        *reservable, shared = _other_limit_sets(proven_set)
+        if is_new and parse_address(peer):
+            self._proven.put(device, (proven_set if peers else caller.limit_set, (peer, *peers)[:PROVEN_PEERS]))
             self._reserved.discard((device, caller.limit_set))
+        elif caller.limit_set == shared:
+            self._reserved.put((device, reservable[0]), peer_key(peer))
 
     def peek(self, credential: str | None) -> Caller | None:
         """Return a cached caller, without verifying or charging."""
@@ -335,7 +343,7 @@ class Authenticator:
         if peer in peers:
             return proven_set
         network = peer_key(peer)
-        *reservable, shared = (number for number in range(LIMIT_SETS) if number != proven_set)
+        *reservable, shared = _other_limit_sets(proven_set)
         for number in reservable:
             if self._reserved.peek((device, number)) in (None, network):
                 self._reserved.put((device, number), network)
@@ -393,6 +401,10 @@ class Authenticator:
             running = self._verifying[digest] = start_shared(verify_once())
         # Other requests may wait for the result, and cancelling would cost a database connection.
         return await asyncio.shield(running)
+
+
+def _other_limit_sets(proven_set: int) -> list[int]:
+    return [number for number in range(LIMIT_SETS) if number != proven_set]
 
 
 def _digest(credential: str | None) -> bytes:

@@ -32,9 +32,11 @@ STOPPING_TIMEOUT_S: Final = 1.0  # Replaces REPLY_TIMEOUT_S during a shutdown, w
 FALLBACK_S: Final = 60.0  # How long batches use HTTP after a failure. This doubles with each further failure.
 LONGEST_FALLBACK_S: Final = 900.0
 POLL_S: Final = 0.1
-# Any other publisher can use up the broker's peer limit, and a thief of the credential can use up the device's limit
-# there. All cells have the same key, so the reply may come from a cell that the tenant has left or never used.
-RETRIED_OVER_HTTP: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED, Reason.UNAUTHENTICATED)
+RETRIED_OVER_HTTP: Final = (
+    Reason.PEER_RATE_LIMITED,  # All publishers share this limit.
+    Reason.SYNC_RATE_LIMITED,  # A thief of the credential may have used up the device's limit at the broker.
+    Reason.UNAUTHENTICATED,  # All cells have the same key, so a cell without this tenant may have replied.
+)
 UNAVAILABLE: Final = b'"reason":"unavailable"'  # In a problem document, or on a line of a batch's verdicts.
 
 

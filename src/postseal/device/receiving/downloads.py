@@ -76,7 +76,7 @@ class Downloads:
         return claim
 
     def may_be_throttled(self) -> bool:
-        """Whether a rate limit may admit a claim, but not its download. Earlier runs report that in a condition."""
+        """Whether a rate limit may admit a claim but refuse its download, judging by this run and earlier ones."""
         codes = [each.code for each in self._conditions.current() if each.subject.startswith("commands of")]
         return ForeignResponse.code in codes or uptime_s() <= self._http.session.throttled_s + SHORT_POLLS_S
 

@@ -26,7 +26,7 @@ from postseal.wire.envelope import unwrap
 from postseal.wire.payload import open_delivery
 
 KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
-KEYSET_RETRY_S: Final = 5.0  # The pause between refreshes while a key stays unknown.
+KEYSET_RETRY_S: Final = 5.0  # The minimum time between two refreshes for the same cause.
 
 
 class _PublicKeys(msgspec.Struct, frozen=True):
