@@ -137,7 +137,7 @@ def test_a_failed_sign_out_says_that_the_session_remains(site: ConsoleSite, monk
 
 def test_a_full_disk_refuses_only_operations(site: ConsoleSite, bare: Tenant, monkeypatch: pytest.MonkeyPatch):
     """Regression: the console refused sign-in and sign-out, and the browser got JSON instead of a page."""
-    disk = Mock(has_room=False, free_bytes=0, min_free_bytes=64 << 20)
+    disk = Mock(has_room=False, has_reserve=False, free_bytes=0, min_free_bytes=64 << 20)
     monkeypatch.setattr(site.service.outbox.gate, "_disk", disk)
     visitor = site.sign_in()
     refused = visitor.post(bare.base + RETIRE)

@@ -7,16 +7,21 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import LiteralString
 from unittest.mock import AsyncMock, patch
 
 import pytest
+import structlog
 from structlog.testing import capture_logs
 
 from fleet import ACCOUNT, Device, as_owner, enrol, local_operator, stored
 from postseal.database.access import Access
+from postseal.database.data_dir import Home
+from postseal.database.embedded import Disk
 from postseal.database.pool import Connection, Database, Part
+from postseal.database.postmaster import MIB
 from postseal.delivery import sweep as sql
 from postseal.delivery.failover import BEGIN_TIMELINE
 from postseal.delivery.sweep import Counts, Swept, composed_sweep, running_sweep
@@ -387,3 +392,16 @@ async def test_a_failure_at_shutdown_ends_the_step(access: Access, monkeypatch: 
     async with composed_sweep(QUICK, access) as sweeper:
         await sweeper.run(stop)
     assert not delete.await_count
+
+
+async def test_a_low_disk_shrinks_the_batches_and_then_stops_the_sweep(access: Access, device: Device, tmp_path: Path):
+    """Regression: the WAL of the deletions filled the disk, and PostgreSQL could not start again."""
+    disk, totals = Disk(Home(tmp_path), min_free_bytes=256 * MIB, log=structlog.get_logger()), list[int]()
+    add_expired(access, device, 150)
+    async with composed_sweep(QUICK, replace(access, disk=disk)) as sweeper:
+        disk.free_bytes = 127 * MIB
+        with pytest.raises(AdminError, match="disk"):
+            await sweeper.once()
+        disk.free_bytes = 200 * MIB
+        await sweeper.once(totals.append)
+    assert totals[:2] == [100, 150]

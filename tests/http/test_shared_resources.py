@@ -26,6 +26,8 @@ from cpu_time import is_slower
 from fleet import as_owner, enrol, issue
 from postseal import limits
 from postseal.database.access import Access, WriteGate
+from postseal.database.data_dir import Home
+from postseal.database.embedded import Disk
 from postseal.database.pool import Connection, Database, Part, Shares
 from postseal.errors import Refused
 from postseal.http.app import App
@@ -230,7 +232,8 @@ async def test_only_reads_continue_once_the_disks_reserve_runs_out(
 ) -> None:
     """Regression: enrolments and new subscriptions used up the reserve, and PostgreSQL crashed."""
     credential = enrol(access).token.reveal()
-    disk = Mock(has_room=False, free_bytes=free_mib << 20, min_free_bytes=limit_mib << 20)
+    disk = Disk(Home(access.passfile.parent), min_free_bytes=limit_mib << 20, log=Mock())
+    disk.has_room, disk.free_bytes = False, free_mib << 20
     async with running_service(Settings(), replace(access, disk=disk)) as service:
         app, path = App(service), "/v1/projects/apollo/subscriptions/new"
         assert (await app.respond(build_request(app, path, credential, "PUT"))).status == status
@@ -241,7 +244,8 @@ async def test_only_reads_continue_once_the_disks_reserve_runs_out(
 @pytest.mark.parametrize("path", ["/v1/enrolments", "/v1/device/recovery", "/v1/device/report"])
 async def test_a_device_is_seen_while_a_full_disk_refuses_it(access: Access, path: str) -> None:
     """Regression: the whole fleet counted as silent, and its alerts used up the disk's reserve."""
-    credential, disk = enrol(access).token.reveal(), Mock(has_room=False, free_bytes=0, min_free_bytes=64 << 20)
+    credential = enrol(access).token.reveal()
+    disk = Mock(has_room=False, has_reserve=False, free_bytes=0, min_free_bytes=64 << 20)
     async with running_service(Settings(), replace(access, disk=disk)) as service:
         app = App(service)
         assert (await app.respond(build_request(app, path, credential, "POST"))).status == 503

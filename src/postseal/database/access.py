@@ -71,8 +71,6 @@ MAX_LOCKS_PER_LOGIN = 10_000
 """About a third of the embedded database's lock table."""
 GATE_VALID_S = 2.0
 DISK_FULL = "the database's disk is almost full: writes are refused until it has space and inodes"
-LAST_RESERVE_BYTES = 128 * MIB
-"""Room for PostgreSQL's own writes. The reserve is at most half of `min_free_disk_mb`."""
 WAL_SIZES_MIB = (2048, 1024, 512, 256, 128, 64, 32)
 """The values of the embedded database's `max_wal_size`. PostgreSQL needs at least two segments of 16 MiB."""
 UNSAFE_WRITE = "the database could lose or duplicate this write: see `durability_problem` in the log"
@@ -146,7 +144,7 @@ class WriteGate:
 
     def require_reserve(self) -> None:
         """Raise WritesRefused if the disk is so full that any write could crash the embedded database."""
-        if (disk := self._disk) and disk.free_bytes < min(disk.min_free_bytes // 2, LAST_RESERVE_BYTES):
+        if self._disk and not self._disk.has_reserve:
             raise WritesRefused(DISK_FULL)
 
     def is_disk_low(self) -> bool:

@@ -51,6 +51,7 @@ from postseal.pids import read_pid_namespace
 from postseal.private_files import exists
 from postseal.process import OUT_OF_RESOURCES, exit_if_signalled
 
+MAX_RESERVE_BYTES = 128 * MIB
 CHECK_SECONDS = 1.0
 UNRESPONSIVE_SECONDS = 45  # a running server that refuses connections for this long has failed
 START_SECONDS = 60
@@ -292,10 +293,16 @@ class Disk:
         self.has_room = True
         self.check()
 
+    @property
+    def has_reserve(self) -> bool:
+        """Whether PostgreSQL has room for its own writes. Without it, any write could crash the database."""
+        return self.free_bytes >= min(self.min_free_bytes // 2, MAX_RESERVE_BYTES)
+
     def check(self) -> None:
         """Update `free_bytes` and `has_room`, and log a change. A disk that cannot be measured has no room."""
         # Resuming at the limit itself would flap, because each accepted envelope takes space.
-        needed = self.min_free_bytes if self.has_room else self.min_free_bytes * 5 // 4
+        to_resume = self.min_free_bytes * 5 // 4
+        needed = self.min_free_bytes if self.has_room else to_resume
         why = None
         try:
             # Each folder may be on a disk of its own.
@@ -303,6 +310,7 @@ class Disk:
             self.free_bytes = min(shutil.disk_usage(folder).free for folder in folders)
             if self.free_bytes < needed:
                 why = f"less than {needed // MIB} MiB are free on the disk of the database"
+                why += f": writes resume at {to_resume // MIB} MiB"
             elif needed and any(map(_lacks_inodes, folders)):
                 why = "the disk of the database has no free inodes: see `df -i`"
         except OSError as error:

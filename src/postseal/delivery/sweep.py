@@ -26,6 +26,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database import clock
 from postseal.database.access import Access
+from postseal.database.embedded import Disk
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection, execute_indexed
 from postseal.delivery.failover import find_rollback
@@ -49,6 +50,9 @@ IDLE_S = 10.0
 """The wait after a failure, or after a round that changed nothing."""
 SLOW_STEP_S = 0.5
 """A slower or failed step halves the batch size, because legal holds and redrives wait at most 2 s for a batch."""
+DISK_SHARES = 32
+"""Deleting a payload can write its size to the WAL. A batch may use one share of the embedded database's free space."""
+DISK_FULL = "Deletion waits, because it needs space and the database's disk is almost full. Free some space."
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.delivery.sweep")
 
@@ -239,9 +243,11 @@ class Counts:
 class Sweeper:
     """Sets expiries and deletes payloads, in rounds over all tenants."""
 
-    def __init__(self, admin: Database, sweep: Database, settings: Settings) -> None:
+    def __init__(self, admin: Database, sweep: Database, settings: Settings, disk: Disk | None) -> None:
         self._admin = admin
         self._sweep = sweep
+        self._disk = disk
+        self._max_payload_bytes = settings.max_payload_bytes
         self._default_retention_s = settings.payload_retention_s
         self._pause_s = settings.sweep_pause_s
         self._grace_hours = settings.sweep_grace_hours
@@ -268,7 +274,7 @@ class Sweeper:
     async def once(self, on_step: Callable[[int], None] = lambda _swept: None) -> Counts:
         """Sweep until nothing is left, passing the number of deletions so far to `on_step`.
 
-        Raises Unavailable, and AdminError `conflict` during the grace period.
+        Raises Unavailable, and AdminError `conflict` during the grace period or on a full disk.
         """
         while True:
             has_more = await self._step()
@@ -306,6 +312,11 @@ class Sweeper:
         return bool(self._after) or self._has_changed
 
     async def _delete_expired(self, connection: Connection, *, most: int) -> Swept:
+        if self._disk:
+            if not self._disk.has_reserve:
+                self._suspension = DISK_FULL
+                return Swept(0, "")
+            most = min(most, max(self._disk.free_bytes // DISK_SHARES // self._max_payload_bytes, MIN_BATCH))
         # The check shares the deletion's transaction, so a failover cannot come between them.
         self._suspension = await explain_suspension(connection, self._grace_hours)
         return Swept(0, "") if self._suspension else await delete_expired(connection, after=self._after, most=most)
@@ -355,7 +366,7 @@ async def composed_sweep(settings: Settings, access: Access) -> AsyncGenerator[S
     """Open a sweeper's connections without starting it."""
     pool = partial(Database, prepare=settings.prepared_statements, size=SWEEP_CONNECTIONS // 2)
     async with pool(access.of(Part.ADMIN)) as admin, pool(access.of(Part.SWEEP)) as sweep:
-        yield Sweeper(admin, sweep, settings)
+        yield Sweeper(admin, sweep, settings, access.disk)
 
 
 @asynccontextmanager

@@ -277,7 +277,8 @@ WHERE tenant = %(tenant)s AND accept_until < now() + interval '3 days'
 """
 DATABASE_DISK_LOW: LiteralString = """
 SELECT '', 'database', 'is running out of disk space or inodes: enlarge the disk or free some space, but delete no '
-                       'file of the database. Below `min_free_disk_mb`, new events and deliveries are refused'
+                       'file of the database. Broadcasts wait. Below `min_free_disk_mb`, new events and deliveries '
+                       'are refused'
 WHERE %(is_disk_low)s
 """
 
