@@ -83,6 +83,7 @@ def test_server_is_private_and_set_for_durability(home: Path):
         with pytest.raises(psycopg.OperationalError, match="no password supplied"):
             query(server, "SELECT 1", passfile="/nowhere")
     wanted = {"listen_addresses": "", "data_checksums": "on", "fsync": "on", "full_page_writes": "on"}
+    wanted |= {"wal_segment_size": str(4 << 20)}
     wanted |= {"synchronous_commit": "on", "password_encryption": "scram-sha-256"}
     assert {name: settings[name] for name in wanted} == wanted
     assert methods == [("scram-sha-256",)]

@@ -72,7 +72,7 @@ MAX_LOCKS_PER_LOGIN = 10_000
 GATE_VALID_S = 2.0
 DISK_FULL = "the database's disk is almost full: writes are refused until it has space and inodes"
 WAL_SIZES_MIB = (2048, 1024, 512, 256, 128, 64, 32)
-"""The values of the embedded database's `max_wal_size`. PostgreSQL needs at least two segments of 16 MiB."""
+"""The values of the embedded database's `max_wal_size`."""
 UNSAFE_WRITE = "the database could lose or duplicate this write: see `durability_problem` in the log"
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")

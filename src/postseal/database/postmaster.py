@@ -274,6 +274,7 @@ def _initdb(home: Home, binaries: Binaries, account: Account, server_lock: int) 
             os.chown(path, account.uid, account.gid)
         command = [binaries.bin / "initdb", f"--pgdata={staging / 'data'}", f"--pwfile={staging / 'password'}"]
         command += ["--username=postgres", "--auth=scram-sha-256", "--data-checksums", "--encoding=UTF8"]
+        command += ["--wal-segsize=4"]  # In MiB. Each idle session can keep one deleted segment on the disk.
         if binaries.major >= BUILTIN_LOCALE_MAJOR:  # sorts the same on every system
             command += ["--locale=C", "--locale-provider=builtin", "--builtin-locale=C.UTF-8"]
         else:
