@@ -4,7 +4,6 @@ import itertools
 import re
 from contextlib import closing
 from functools import partial
-from itertools import chain, repeat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -670,15 +669,25 @@ def test_enrolment_is_repeated_after_a_lost_response(plane: Plane, tmp_path: Pat
     assert b'"credential"' in lost[0]
 
 
+def record_pauses(monkeypatch: pytest.MonkeyPatch, *, first_s: float, later_s: float) -> list[float]:
+    """Give enrolments their real time limit, a fixed backoff, and a clock that only the returned pauses advance."""
+    pauses = list[float]()
+
+    def new_backoff() -> Mock:
+        return Mock(pause_s=Mock(side_effect=itertools.chain([first_s], itertools.repeat(later_s))))
+
+    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", OUTAGE_WAIT_S)
+    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
+    monkeypatch.setattr(enrolment, "Backoff", new_backoff)
+    return pauses
+
+
 @pytest.mark.parametrize(("path", "max_requests"), [(b"/enrolments", 25), (b"/keys", 50)])
 def test_an_enrolment_gives_up_after_five_minutes(
     plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: bytes, max_requests: int
 ):
     """A gateway can forward the requests that it reports as failed, and a code allows only 100 repeats."""
-    pauses = list[float]()
-    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", OUTAGE_WAIT_S)
-    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
-    monkeypatch.setattr(enrolment, "Backoff", lambda: Mock(pause_s=Mock(side_effect=chain([1], repeat(8)))))
+    pauses = record_pauses(monkeypatch, first_s=1, later_s=8)
     failing = between(plane.url, lambda request: answer("503 X", b"<html>") if path in request else None)
     with listening(failing) as port, pytest.raises(Unreachable, match="503"):
         plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
@@ -694,14 +703,11 @@ def test_each_request_of_an_enrolment_outlasts_a_failover_or_a_rate_limit(
     plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: bytes, status: str
 ):
     """A CI job failed after the service had taken its name, so a new runner could not enrol."""
-    pauses = list[float]()
+    pauses = record_pauses(monkeypatch, first_s=20, later_s=20)
 
     def respond(request: bytes) -> bytes | None:
         return answer(status, b"<html>") if path in request and len(pauses) < 8 else None
 
-    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", OUTAGE_WAIT_S)
-    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
-    monkeypatch.setattr(enrolment, "Backoff", lambda: Mock(pause_s=lambda _: 20))
     with listening(between(plane.url, respond)) as port:
         plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
         assert len(pauses) == 8
@@ -715,15 +721,12 @@ def test_each_request_of_an_enrolment_outlasts_a_failover_or_a_rate_limit(
 def test_the_read_of_the_signing_keys_outlasts_a_failover_that_the_service_reports(
     plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: bytes
 ):
-    pauses = list[float]()
+    pauses = record_pauses(monkeypatch, first_s=7, later_s=7)
 
     def respond(request: bytes) -> bytes | None:
         is_failing = re.match(rb"GET %s\b" % path, request) and len(pauses) < 3
         return answer("503 X", problem("unavailable", status=503, retryable=True)) if is_failing else None
 
-    monkeypatch.setattr(enrolment, "OUTAGE_WAIT_S", OUTAGE_WAIT_S)
-    monkeypatch.setattr(enrolment, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
-    monkeypatch.setattr(enrolment, "Backoff", lambda: Mock(pause_s=lambda _: 7))
     with listening(between(plane.url, respond)) as port:
         plane.enrol(tmp_path / "home", "sensor", url=f"http://127.0.0.1:{port}")
     assert len(pauses) == 3
