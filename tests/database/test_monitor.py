@@ -364,14 +364,14 @@ def test_an_unfinished_recovery_does_not_start_and_names_the_next_step(home: Pat
 def test_a_low_disk_has_room_again_at_a_quarter_above_the_limit(folder: Path):
     if in_own_namespace(f"{__file__}::test_a_low_disk_has_room_again_at_a_quarter_above_the_limit"):
         return
-    log = Log()
-    with small_disk(folder / "disk", 60) as mount:
-        disk = Disk(open_home(mount / "home"), min_free_bytes=40 * MIB, log=log.logger)
+    with small_disk(folder / "disk", 60) as mount, capture_logs() as logs:
+        disk = Disk(open_home(mount / "home"), min_free_bytes=40 * MIB, log=structlog.get_logger())
         for leave_mib, has_room in [(41, True), (39, False), (41, False), (49, False), (51, True), (41, True)]:
             fill(mount, leave_mib=leave_mib)
             disk.check()
             assert (disk.free_bytes, disk.has_room) == (leave_mib * MIB, has_room)
-    assert log.events() == [LOW, HAS_ROOM]
+    assert [line["event"] for line in logs] == [LOW, HAS_ROOM]
+    assert logs[0]["why"].endswith("writes resume at 50 MiB")
 
 
 @pytest.mark.parametrize("name", ["data", "data/pg_wal"])

@@ -157,6 +157,16 @@ def test_replays_from_another_address_cannot_use_up_the_permits_of_the_device(
         assert own.ask(recorded()).status != 429
 
 
+def test_replays_from_many_addresses_cannot_displace_a_device_that_has_sent_an_event(site: Site) -> None:
+    device, body = enrol(site.access, "replayed-often"), b'{"clientVersion":"1","instance":"a","outboxes":[]}'
+    token, signature = device.token.reveal(), device.sign(REPORT_PATH, body)
+    report = partial(request, "POST", REPORT_PATH, body, credential=token, content_type="application/json", **signature)
+    with running_site(site.access, Settings(trusted_proxies=("127.0.0.1/32",)), device=device) as own:
+        assert own.ask(post(token, device.envelope(1))).status == 201
+        assert [own.ask(report(x_forwarded_for=f"192.0.2.{host}")).status for host in range(12)][-1] == 429
+        assert own.ask(report()).status == 200
+
+
 @pytest.mark.parametrize("has_moved", [False, True])
 def test_a_report_reserves_a_set_of_limits_until_the_next_report(
     site: Site, monkeypatch: pytest.MonkeyPatch, has_moved: bool
