@@ -394,7 +394,9 @@ async def test_a_failure_at_shutdown_ends_the_step(access: Access, monkeypatch: 
     assert not delete.await_count
 
 
-async def test_a_low_disk_shrinks_the_batches_and_then_stops_the_sweep(access: Access, device: Device, tmp_path: Path):
+async def test_the_sweep_waits_on_a_full_disk_and_takes_small_batches_on_a_low_one(
+    access: Access, device: Device, tmp_path: Path
+):
     """Regression: the WAL of the deletions filled the disk, and PostgreSQL could not start again."""
     disk, totals = Disk(Home(tmp_path), min_free_bytes=256 * MIB, log=structlog.get_logger()), list[int]()
     add_expired(access, device, 150)

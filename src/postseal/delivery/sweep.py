@@ -52,7 +52,7 @@ SLOW_STEP_S = 0.5
 """A slower or failed step halves the batch size, because legal holds and redrives wait at most 2 s for a batch."""
 DISK_SHARES = 32
 """Deleting a payload can write its size to the WAL. A batch may use one share of the embedded database's free space."""
-DISK_FULL = "Deletion waits, because it needs space and the database's disk is almost full. Free some space."
+WAITS_FOR_SPACE = "Deletion waits, because the database's disk is almost full. Free some space."
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.delivery.sweep")
 
@@ -314,7 +314,7 @@ class Sweeper:
     async def _delete_expired(self, connection: Connection, *, most: int) -> Swept:
         if self._disk:
             if not self._disk.has_reserve:
-                self._suspension = DISK_FULL
+                self._suspension = WAITS_FOR_SPACE
                 return Swept(0, "")
             most = min(most, max(self._disk.free_bytes // DISK_SHARES // self._max_payload_bytes, MIN_BATCH))
         # The check shares the deletion's transaction, so a failover cannot come between them.

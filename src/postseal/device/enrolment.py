@@ -600,7 +600,8 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
             min_pause_s = 0.0
         elif status and is_outage(status):
             cause, limit_s = "the service is unavailable", OUTAGE_WAIT_S
-            # Send few requests, because the service may count each as a repeat. The last one is close to the limit.
+            # Send few requests, because the service may count each as a repeat. Near `limit_s`, the pauses shrink
+            # again, so that the last request is not sent much earlier than that.
             min_pause_s = min(spent_s[cause] / 3, (limit_s - spent_s[cause]) / 2)
         else:
             return False

@@ -11,7 +11,8 @@ Envelopes and claims have their own limits per caller. All other calls share CAL
 
 These limits apply before a signature is verified, so a stolen credential could use up a device's limits. A device
 therefore has LIMIT_SETS separate sets of limits. One set is for its proven peers, which have sent a new event or
-claim. Any other peer reserves a free set, or shares the last set. A valid signature also takes over a reserved set.
+claim. Any other peer reserves a free set, or shares the last set. With a valid signature, a peer in the shared set
+takes over a reservation.
 """
 
 import asyncio
@@ -297,9 +298,10 @@ class Authenticator:
             self.limiter.refund(charged)
 
     def on_valid_signature(self, caller: Caller, peer: str, *, is_new: bool) -> None:
-        """Separate the peer's limits from those of a thief. `is_new` means that the request is not a repeat.
+        """Separate the peer's limits from those of a thief. Set `is_new` only if the request is known to be no repeat.
 
-        A thief can replay a request, and can share the NATS broker's peer. These signatures earn only a reservation.
+        A new request proves its peer, unless it came through NATS, where a thief would have the same peer. Any other
+        request may come from a thief, so it only moves its peer from the shared set to a reserved set.
         """
         device = f"{caller.tenant}/{caller.device}"
         proven_set, peers = self._proven.peek(device) or (-1, ())

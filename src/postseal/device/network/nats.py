@@ -34,7 +34,7 @@ LONGEST_FALLBACK_S: Final = 900.0
 POLL_S: Final = 0.1
 RETRIED_OVER_HTTP: Final = (
     Reason.PEER_RATE_LIMITED,  # All publishers share this limit.
-    Reason.SYNC_RATE_LIMITED,  # A thief of the credential may have used up the device's limit at the broker.
+    Reason.SYNC_RATE_LIMITED,  # A thief with the credential may have used up the device's limit over NATS.
     Reason.UNAUTHENTICATED,  # All cells have the same key, so a cell without this tenant may have replied.
 )
 UNAVAILABLE: Final = b'"reason":"unavailable"'  # In a problem document, or on a line of a batch's verdicts.
