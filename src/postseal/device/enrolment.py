@@ -487,7 +487,7 @@ def _redeem(
     def get_once(path: str) -> Response:
         response = http.get(path)
         if response.problem and response.problem.retryable and response.reason != Reason.SIGNING_UNAVAILABLE:
-            response.read(object)  # Raises Unreachable, so that the request is repeated.
+            response.require_success()
         return response
 
     def get(path: str) -> Response:  # Repeat each request alone, or a strict rate limit would always stop the second.

@@ -76,7 +76,8 @@ class Response:
             raise self._reject()
         return self._decode(documents, schema, matches)
 
-    def _decode[T](self, documents: list[bytes], schema: type[T], matches: Callable[[list[T]], bool]) -> list[T]:
+    def require_success(self) -> None:
+        """Raise Unreachable if the service has refused the request."""
         if self.reason in (Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT):
             advice = f"{RETRIES} ask the service's operator to raise max_payload_bytes."
             if self.reason == Reason.REQUEST_TIMEOUT:
@@ -94,6 +95,9 @@ class Response:
             cause = self.reason + (detail if self.reason in (Reason.UNAVAILABLE, Reason.METHOD_NOT_ALLOWED) else "")
             failure = TooFewPermits if self.reason == Reason.SYNC_RATE_LIMITED else Unreachable
             raise failure(f"the service {action}: {cause}", self.retry_after_s, advice, code="refused")
+
+    def _decode[T](self, documents: list[bytes], schema: type[T], matches: Callable[[list[T]], bool]) -> list[T]:
+        self.require_success()
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
         except msgspec.ValidationError:
