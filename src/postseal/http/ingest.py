@@ -58,7 +58,7 @@ class EnvelopeEndpoints:
             return self._respond(request, verdicts)
         # One commit can complete many batches at once. Yield, so that other tenants are not delayed.
         await pause_if_busy(inbound.caller.tenant)
-        self._note(request, verdicts)
+        self._record_verdicts(request, verdicts)
         return responses.from_batch(verdicts)
 
     async def _read(self, request: Request, media_type: str, max_bytes: int) -> Inbound | Refusal:
@@ -83,10 +83,11 @@ class EnvelopeEndpoints:
         return caller if is_cached else await self._authenticator.identify(request.peer, request.credential)
 
     def _respond(self, request: Request, verdict: Verdict) -> Response:
-        self._note(request, [verdict])
+        self._record_verdicts(request, [verdict])
         return responses.from_verdict(verdict)
 
-    def _note(self, request: Request, verdicts: list[Verdict]) -> None:
+    def _record_verdicts(self, request: Request, verdicts: list[Verdict]) -> None:
+        """Log and count the refusals. If an event is new, give the caller's address the device's own rate limits."""
         is_new = False
         for verdict in verdicts:
             if isinstance(verdict, Refusal):
