@@ -303,6 +303,7 @@ def test_slow_requests_do_not_hold_back_the_queue(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(pacing, "MAX_STARTING", 1)
     monkeypatch.setattr(pacing, "time", clock := Mock())
     monkeypatch.setattr(pacing, "threading", Mock())
+    monkeypatch.setattr(pacing, "WAKING_S", 0)
     pacer, wake, started = pacing.Pacer(), Mock(), list[int]()
     clock.monotonic.return_value = 0.0
     with ExitStack() as hanging:
@@ -312,6 +313,38 @@ def test_slow_requests_do_not_hold_back_the_queue(monkeypatch: pytest.MonkeyPatc
             pacer._admit()
             started.append(wake.call_count)
     assert started == [2, 3, 4]
+
+
+@pytest.mark.anyio
+async def test_a_busy_event_loop_does_not_get_a_growing_number_of_calls(monkeypatch: pytest.MonkeyPatch):
+    """Regression: calls were released faster than the loop could start their threads, which froze it for seconds."""
+    monkeypatch.setattr(pacing, "MAX_STARTING", 2)
+    monkeypatch.setattr(pacing, "time", clock := Mock())
+    monkeypatch.setattr(pacing, "threading", Mock())
+    pacer, started = pacing.Pacer(), list[None]()
+    clock.monotonic.return_value = 0.0
+
+    async def call() -> None:
+        async with pacer.async_turn():
+            started.append(None)
+            await asyncio.Event().wait()
+
+    async def block_loop(*times_s: float) -> int:
+        for clock.monotonic.return_value in times_s:
+            pacer._admit()
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return len(started)
+
+    calls = [asyncio.create_task(call()) for _ in range(20)]
+    try:
+        assert await block_loop() == 2
+        assert await block_loop(0.2, 0.4, 0.6) == 4
+        assert await block_loop(2, 4) == 8  # A loop that hangs must not hold up the client's other loops and threads.
+    finally:
+        for each in calls:
+            each.cancel()
+        await asyncio.wait(calls)
 
 
 def test_a_forked_child_does_not_wait_behind_the_calls_of_its_parent(monkeypatch: pytest.MonkeyPatch):

@@ -20,6 +20,8 @@ from postseal.device.interrupts import Latch, interruptible
 MAX_STARTING: Final = 32
 STARTING_S: Final = 0.1
 """A request counts as starting until it ends, but at most this long. So at least 320 start per second."""
+WAKING_S: Final = 1.0
+"""The most time that a caller gets to wake up. Otherwise a busy event loop would get ever more requests at once."""
 CHECK_S: Final = 0.01
 
 _rank: Final = ContextVar[float]("rank")
@@ -53,8 +55,9 @@ class Pacer:
     def turn(self) -> Generator[None]:
         """Block until a request may start. Make the request inside the block."""
         may_start = Latch()
-        with self._queued(may_start.set):
+        with self._queued(may_start.set) as ticket:
             may_start.wait()
+            self._started_s[ticket] = time.monotonic()
             yield
 
     @asynccontextmanager
@@ -66,19 +69,20 @@ class Pacer:
             with suppress(RuntimeError):  # The loop is closed.
                 loop.call_soon_threadsafe(may_start.set)
 
-        with self._queued(wake):
+        with self._queued(wake) as ticket:
             await may_start.wait()
+            self._started_s[ticket] = time.monotonic()
             yield
 
     @contextmanager
-    def _queued(self, wake: Callable[[], object]) -> Generator[None]:
+    def _queued(self, wake: Callable[[], object]) -> Generator[_Ticket]:
         if self._pid != os.getpid():  # A forked child does not wait for its parent's calls.
             self._waiting, self._pid = [], os.getpid()
         ticket = _Ticket(_rank.get(time.monotonic()), next(_numbers), wake)
         try:
             insort(self._waiting, ticket)
             self._admit()
-            yield
+            yield ticket
         finally:
             with suppress(ValueError):
                 self._waiting.remove(ticket)
@@ -91,7 +95,7 @@ class Pacer:
                 self._started_s.pop(ticket, None)
         while (first := self._waiting[:1]) and not (has_limit and len(self._started_s) >= MAX_STARTING):
             [ticket] = first
-            self._started_s[ticket] = time.monotonic()
+            self._started_s[ticket] = time.monotonic() + WAKING_S
             ticket.wake()  # Do this before the removal, so that an interrupt cannot leave a caller waiting.
             with suppress(ValueError):
                 self._waiting.remove(ticket)
