@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import datetime, timedelta, tzinfo
@@ -488,6 +488,43 @@ async def test_a_cancelled_wait_loses_no_event(project: Project):
     assert await waiting is None
     async with feed_of(project, AsyncFeed, subscription="billing") as feed:
         assert [names(batch) async for batch in feed.batches()] == ["a3 a4"]
+
+
+@pytest.mark.anyio
+async def test_a_second_task_on_a_feed_gets_an_error_instead_of_the_same_events(project: Project):
+    async with feed_of(project, AsyncFeed, follow=True) as feed:
+        reads = asyncio.gather(anext(feed), anext(feed), return_exceptions=True)
+        await asyncio.sleep(0)
+        project.send(project.a, 1, 2)
+        first, second = await reads
+        assert "in one task" in str(second)
+        project.send(project.a, 3)
+        assert names([first, await anext(feed), await anext(feed)]) == "a1 a2 a3"
+
+
+def test_a_second_thread_on_a_feed_gets_an_error_instead_of_the_same_events(project: Project):
+    with ThreadPoolExecutor(2) as threads, feed_of(project, follow=True) as feed:
+        reads = [threads.submit(next, feed) for _ in range(2)]
+        [refused], [waiting] = wait(reads, WAIT_LIMIT_S, FIRST_COMPLETED)
+        assert "in one thread" in str(refused.exception())
+        project.send(project.a, 1, 2)
+        assert names([waiting.result(WAIT_LIMIT_S), next(feed)]) == "a1 a2"
+
+
+def test_a_feed_does_not_hang_in_a_second_event_loop(project: Project):
+    feed = feed_of(project, AsyncFeed, follow=True)
+
+    async def read_within(timeout_s: float) -> None:
+        async with asyncio.timeout(timeout_s):
+            await anext(feed)
+
+    try:
+        with pytest.raises(TimeoutError):
+            asyncio.run(read_within(0))
+        with pytest.raises(ValueError, match="another event loop"):
+            asyncio.run(read_within(WAIT_LIMIT_S))
+    finally:
+        asyncio.run(feed.aclose())
 
 
 @pytest.mark.parametrize("option", ["project", "subscription", "device"])

@@ -7,6 +7,7 @@ import asyncio
 import inspect
 import math
 import os
+import threading
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -338,6 +339,8 @@ class Feed(_Reader):
 
     """
 
+    _exchanging_thread: int | None = None
+
     def __enter__(self) -> Self:
         self._enter()
         try:
@@ -370,11 +373,17 @@ class Feed(_Reader):
 
     def _next_batch(self, limit: int) -> list[Event]:
         while not self._transport.closed.is_set():
+            if self._exchanging_thread not in (None, threading.get_ident()):
+                raise ValueError("Another thread is reading this feed. Read it in one thread, and pass the events on.")
             if (batch := self._take(limit)) or self._has_ended():
                 if not (batch or self._is_entered):  # No `with` block will save the cursor.
                     self.close()
                 return batch
-            self._exchange()
+            try:
+                self._exchanging_thread = threading.get_ident()
+                self._exchange()
+            finally:
+                self._exchanging_thread = None
         return []
 
 
@@ -430,7 +439,11 @@ class AsyncFeed(_Reader):
                 # A cancelled caller may never read the result. asyncio would then log an error's traceback.
                 self._exchanging.add_done_callback(lambda done: done.cancelled() or done.exception())
             exchange = self._exchanging
+            if not exchange.done() and exchange.get_loop() is not asyncio.get_running_loop():
+                raise ValueError("A read of this feed has begun in another event loop. Create a feed for each loop.")
             await asyncio.wait([exchange])  # After a cancellation, the next call waits for the same exchange.
+            if self._exchanging is not exchange:
+                raise ValueError("Another task is reading this feed. Read it in one task, and pass the events on.")
             self._exchanging = None
             exchange.result()
         return []
