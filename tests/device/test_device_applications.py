@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 from plane import NewThreads, Opened, Plane, run_program, send
 
@@ -181,6 +182,38 @@ def test_an_async_block_waits_for_a_handler_that_needs_the_event_loop(plane: Pla
     handled = threading.Event()
     plane.deliver("sensor")
     asyncio.run(run())
+
+
+def test_an_async_block_waits_for_its_handler_in_a_cancelled_anyio_scope(plane: Plane, device: Device):
+    """Regression: anyio cancels at every await, so one SIGTERM looked like several, and the handler was abandoned."""
+
+    async def run() -> None:
+        loop, started = asyncio.get_running_loop(), asyncio.Event()
+
+        async def work() -> None:
+            started.set()
+            for _ in range(100):
+                await asyncio.sleep(0)
+            handled.set()
+
+        with anyio.CancelScope() as scope:
+            async with device.connected(lambda _: asyncio.run_coroutine_threadsafe(work(), loop).result(WAIT_LIMIT_S)):
+                await started.wait()
+                scope.cancel()
+        assert handled.is_set()
+
+    handled = threading.Event()
+    plane.deliver("sensor")
+    asyncio.run(run())
+
+
+def test_an_async_handler_is_refused_before_it_costs_an_attempt(device: Device):
+    async def handle(_command: object) -> None: ...
+
+    for call in (device.connected, device.receive):
+        for handlers in (handle, {"a.plain": print, "a.async": handle}):
+            with pytest.raises(ValueError, match="run_coroutine_threadsafe"):
+                call(handlers)
 
 
 def test_a_closed_device_does_not_pretend_to_be_connected(device: Device, caplog: pytest.LogCaptureFixture):

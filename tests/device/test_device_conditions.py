@@ -387,7 +387,7 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
     async def handle(_event: Command) -> None: ...
 
     plane.deliver("sensor")
-    with device.connected(handle):
+    with device.connected(lambda command: handle(command)):  # noqa: PLW0108 - `connected` would refuse `handle`
         until(lambda: problems(device) == {"commands of apollo": "handler_failed"})
     assert plane.states("sensor") == ["pending"]
     assert "asyncio.run" in caplog.text

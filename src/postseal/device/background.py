@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Final
 
 from postseal.device.identity import read_identity
@@ -65,11 +65,13 @@ class ConnectedBlock:
         except Unavailable:  # No thread can start.
             self.__exit__(error_type)
             return
-        try:
-            await asyncio.shield(stopped)
-        except asyncio.CancelledError:  # Only a second cancellation abandons the handlers.
-            await stopped
-            raise
+        # A cancelled scope of anyio cancels every await, so a single signal would abandon the handlers.
+        with anyio.CancelScope(shield=True) if (anyio := sys.modules.get("anyio")) else nullcontext():
+            try:
+                await asyncio.shield(stopped)
+            except asyncio.CancelledError:  # Only a second cancellation abandons the handlers.
+                await stopped
+                raise
 
 
 class Background:

@@ -1,6 +1,7 @@
 """`Device`, the API for applications."""
 
 import codecs
+import inspect
 import math
 import os
 import threading
@@ -23,7 +24,7 @@ from postseal.device.logs import log
 from postseal.device.network.http import Backoff
 from postseal.device.network.responses import LONGEST_PAUSE_S
 from postseal.device.receiving.claims import MAX_WAIT_S
-from postseal.device.receiving.commands import Handlers
+from postseal.device.receiving.commands import NOT_PLAIN, Handlers
 from postseal.device.receiving.dispatch import ReceiveReport
 from postseal.device.receiving.results import Results
 from postseal.device.report import read_version
@@ -514,8 +515,11 @@ def _start_upload(upload: Callable[[], None]) -> threading.Thread | None:
 def _require_handlers(handler: Handlers) -> None:
     """Fail before a claim, which would cost each command an attempt."""
     is_mapping = isinstance(cast("object", handler), Mapping)
-    if not (callable(handler) or (is_mapping and all(map(callable, handler.values())))):
+    functions = handler.values() if not callable(handler) and is_mapping else [handler]
+    if not all(map(callable, functions)):
         raise ValueError("handler must be a function, or a dict from kinds to functions.")
+    if any(map(inspect.iscoroutinefunction, functions)):
+        raise ValueError(NOT_PLAIN)
 
 
 def load_lazy_modules() -> None:

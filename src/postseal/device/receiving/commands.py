@@ -6,7 +6,7 @@ import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 import msgspec
 
@@ -15,6 +15,11 @@ from postseal.device.sending.events import Event
 from postseal.errors import DeviceError, Unreachable
 from postseal.wire.envelope import canonical_json
 from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, RESULT_KEY_PREFIX, encode_value
+
+NOT_PLAIN: Final = (
+    "A handler must be a plain function. Wrap an async one: `lambda c: asyncio.run(handle(c))`. "
+    "To use your own event loop, call `asyncio.run_coroutine_threadsafe(handle(c), loop).result()` instead."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +137,7 @@ def _describe_value(command: Command, value: Any) -> dict[str, Any]:
     if isinstance(value, Coroutine | Generator):
         value.close()
     if is_lazy or isinstance(value, Coroutine | Generator | AsyncGenerator):  # The handler's work has not begun.
-        raise TypeError("the handler must be a plain function; wrap an async one: lambda c: asyncio.run(handle(c))")
+        raise TypeError(NOT_PLAIN)
     try:
         return {"value": msgspec.json.decode(encode_value(value))}
     except Exception as error:  # noqa: BLE001 - the command has taken effect, so its value must not cause a retry
