@@ -6,6 +6,7 @@ import tomllib
 import pytest
 import tables
 
+from postseal.device.network.connection import HANDSHAKE_TIMEOUT_S
 from postseal.metrics import Metrics
 
 DEPLOY = tables.ROOT / "deploy"
@@ -28,6 +29,13 @@ def test_advice_names_the_tenant_where_a_command_needs_one(file: str):
     commands = re.findall(r"`postseal ((?:alert|audit|subscription|webhook) .*?)`", (tables.ROOT / file).read_text())
     assert commands
     assert [each for each in commands if each.split()[2:3] != ["TENANT"]] == []
+
+
+@pytest.mark.parametrize(("file", "setting"), [("nginx.conf", "client_header_timeout"), ("Caddyfile", "read_header")])
+def test_a_proxy_waits_longer_for_a_tls_handshake_than_a_device(file: str, setting: str):
+    """Regression: on a slow link, nginx cut the handshakes that the device was still waiting for."""
+    [timeout_s] = re.findall(rf"{setting} (\d+)s", (DEPLOY / file).read_text())
+    assert int(timeout_s) > HANDSHAKE_TIMEOUT_S
 
 
 def test_chart_and_compose_file_name_the_current_version():
