@@ -18,6 +18,19 @@ def create_client_context() -> ssl.SSLContext:
     return context
 
 
+def advise_on_authorities() -> str:
+    """Return sentences that say how to trust a certificate authority, given the variables that are already set."""
+    advice = "For a private CA or a proxy that inspects TLS, set SSL_CERT_FILE to a PEM file with its CA certificate."
+    if path := os.environ.get("SSL_CERT_FILE"):
+        advice = (
+            f"SSL_CERT_FILE can replace the system's CA certificates, so check that {path} has every CA that is needed."
+            " One damaged certificate makes the whole file unusable."
+        )
+    if folder := os.environ.get("SSL_CERT_DIR"):
+        advice += f" After you add a certificate to SSL_CERT_DIR, run `openssl rehash {folder}`."
+    return advice
+
+
 def advise_on_cert_file() -> str | None:
     """Return a remedy if SSL_CERT_FILE names an unusable file, which OpenSSL silently ignores."""
     if path := os.environ.get("SSL_CERT_FILE"):

@@ -277,7 +277,7 @@ def test_a_blocking_route_hides_no_error(number: int):
     assert _choose_error([OSError(number, "blocked"), refused]) is refused
 
 
-@pytest.mark.parametrize(("is_listening", "cause"), [(False, "refused"), (True, "reset|EOF|Broken pipe")])
+@pytest.mark.parametrize(("is_listening", "cause"), [(False, "refused"), (True, "reset|closed the connection|Broken pipe")])
 def test_an_address_without_a_route_hides_no_error(monkeypatch: pytest.MonkeyPatch, cause: str, *, is_listening: bool):
     def resolve(host: str, port: int, *_: object, **__: object) -> list[Any]:
         # TCP has no route to a multicast address.
@@ -862,10 +862,16 @@ def test_commands_that_one_address_damages_are_downloaded_from_the_next(plane: P
     assert (plane.states("sensor"), device.status().conditions) == (["delivered"], [])
 
 
-def test_a_proxy_address_whose_tunnels_break_is_skipped(two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("checks_first", [False, True])
+@pytest.mark.parametrize("alert", [b"", bytes([21, 3, 3, 0, 2, 2, 40])], ids=["closed", "TLS error"])
+def test_a_proxy_address_whose_tunnels_break_is_skipped(
+    two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, alert: bytes, *, checks_first: bool
+):
     def break_tunnel(connection: socket.socket) -> None:
         read_request(connection)
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+        connection.recv(65536)
+        connection.sendall(alert)
         connection.shutdown(socket.SHUT_RDWR)
 
     def serve_in_tunnel(connection: socket.socket) -> None:
@@ -878,4 +884,6 @@ def test_a_proxy_address_whose_tunnels_break_is_skipped(two_addresses: ssl.SSLCo
         monkeypatch.delenv("no_proxy")
         monkeypatch.setenv("https_proxy", f"http://two.example:{port}")
         with closing(HttpClient(Session("https://two.example"))) as client:
+            if checks_first:
+                client.require_connection("https://two.example")
             assert client.get("/v1/keys").reason == "not_found"

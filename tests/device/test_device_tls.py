@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext
 from functools import partial
+from http.client import BadStatusLine
 from pathlib import Path
 from ssl import SSLContext
 from typing import Any
@@ -107,8 +108,10 @@ def test_https_to_a_plain_http_port_names_the_remedy(plane: Plane, tmp_path: Pat
         plane.enrol(tmp_path / "home", "sensor", url=plane.url.replace("http:", "https:"))
 
 
-@pytest.mark.parametrize("alert", [40, 49, 80])
+@pytest.mark.parametrize("alert", [40, 49, 70, 71, 80])
 def test_a_tls_alert_is_not_taken_for_plain_http(alert: int):
+    advice = "outdated TLS" if alert in (70, 71) else "firewall that blocks it"
+
     def refuse(connection: socket.socket) -> None:
         connection.recv(65536)
         connection.sendall(bytes([21, 3, 3, 0, 2, 2, alert]))
@@ -116,7 +119,7 @@ def test_a_tls_alert_is_not_taken_for_plain_http(alert: int):
     with (
         listening(refuse) as port,
         closing(client_of(port, "https")) as client,
-        pytest.raises(Unreachable, match=r"_ALERT_.*firewall that blocks it"),
+        pytest.raises(Unreachable, match=f"_ALERT_.*{advice}"),
     ):
         client.get("/")
 
@@ -151,6 +154,28 @@ def test_a_demand_for_a_client_certificate_is_named(tmp_path: Path, monkeypatch:
         pytest.raises(Unreachable, match="it demands a client certificate"),
     ):
         client.get("/")
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (ssl.SSLEOFError(8, "EOF occurred in violation of protocol (_ssl.c:1082)"), "it closed the connection"),
+        (BadStatusLine("SSH-2.0"), "its response is not HTTP"),
+    ],
+)
+def test_a_broken_exchange_is_described_in_plain_words(error: Exception, cause: str):
+    assert cause in network_error("a.example", error, is_connected=False).problem
+
+
+def test_the_advice_on_a_certificate_names_the_variables_that_are_set(
+    example_tls: tuple[Path, SSLContext], monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the advice was to set SSL_CERT_FILE, although that variable had hidden the system's authorities."""
+    monkeypatch.setenv("SSL_CERT_FILE", str(example_tls[0]))
+    monkeypatch.setenv("SSL_CERT_DIR", "certs")
+    advice = network_error("a.example", ssl.SSLCertVerificationError(), is_connected=False).advice
+    assert f"can replace the system's CA certificates, so check that {example_tls[0]} has" in advice
+    assert "`openssl rehash certs`" in advice
 
 
 def test_the_alert_bad_certificate_is_a_demand_for_a_client_certificate():

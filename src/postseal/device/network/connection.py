@@ -22,7 +22,7 @@ from typing import Any, Final
 from urllib.parse import SplitResult, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-from postseal.client_tls import advise_on_cert_file, create_client_context
+from postseal.client_tls import advise_on_authorities, advise_on_cert_file, create_client_context
 from postseal.device import system
 from postseal.device.interrupts import Latch, holding
 from postseal.errors import NO_ROUTE, RETRIES, RequestLost, Unreachable
@@ -47,6 +47,7 @@ SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the pro
 MAX_INTERIM_RESPONSES: Final = 100
 BRIEF_TUNNEL_STATUSES: Final = (429, 500, 502, 503, 504)  # The proxy is overloaded, or cannot reach the service.
 CLIENT_CERTIFICATE_ALERTS: Final = ("TLSV13_ALERT_CERTIFICATE_REQUIRED", "SSLV3_ALERT_BAD_CERTIFICATE")
+OUTDATED_ALERTS: Final = ("TLSV1_ALERT_PROTOCOL_VERSION", "TLSV1_ALERT_INSUFFICIENT_SECURITY")
 TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other subclasses report a broken connection.
 BROKEN_HANDSHAKES: Final = (ssl.SSLError, ConnectionResetError, BrokenPipeError)
 NOT_TLS_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
@@ -156,6 +157,7 @@ class Connection:
         self.is_queued = False  # The connection waits for the TLS handshake of another one.
         self.busy_until_s = 0.0  # The running deadline, or the time of the last step. A thread far beyond it hangs.
         self.link_s = 0.0  # How long the latest request occupied the link, without the latency. 0 if unknown.
+        self.uses_proxy = False  # If so, an attempt to connect can fail without trying all addresses.
         self.is_closed = self.was_suspended = False
         self.aborted = Latch()  # Each request has its own.
         self.preferred: str | None = None  # The address at which the first connection starts.
@@ -300,7 +302,7 @@ class Connection:
             self._requests += 1
             return self._connection
         self.disconnect()
-        self._requests = 1
+        self._requests, self.uses_proxy = 1, False
         target = urlsplit(url)
         host, is_https = target.hostname or "", target.scheme == "https"
         port = target.port or (http.client.HTTPS_PORT if is_https else http.client.HTTP_PORT)
@@ -308,6 +310,7 @@ class Connection:
         if is_https:
             with self._connecting():
                 proxy, context = _proxy_for(host, address), self.get_tls_context()
+            self.uses_proxy = proxy is not None
             with self._queue_handshake(url), _forgetting_on_failure(host, port):
                 if proxy:
                     address = address.replace(host, host.encode("idna").decode(), 1)
@@ -647,8 +650,7 @@ def network_error(host: str, error: Exception, *, is_connected: bool, scheme: st
     elif isinstance(error, ssl.SSLCertVerificationError):
         remedy = advise_on_cert_file() or (
             "check the host name in the URL, this machine's clock, and whether the network has a login page."
-            " For a private CA or a proxy that inspects TLS, set SSL_CERT_FILE to a PEM file with its CA certificate."
-            " Otherwise ask an operator to check the service's certificate"
+            f" {advise_on_authorities()} Otherwise ask an operator to check the service's certificate"
         )
     elif (reason := getattr(error, "reason", "")) in CLIENT_CERTIFICATE_ALERTS:
         cause, is_connected = "it demands a client certificate", False  # TLS 1.3 reports this after the handshake.
@@ -661,7 +663,7 @@ def network_error(host: str, error: Exception, *, is_connected: bool, scheme: st
                 "check whether the network has a login page or a filter. Otherwise the port may serve plain HTTP:"
                 " use the URL of the service's TLS proxy, or http:// for localhost"
             )
-        elif "_ALERT_" in reason:
+        elif "_ALERT_" in reason and reason not in OUTDATED_ALERTS:
             remedy = (
                 "check the host name in the URL, and look for a firewall that blocks it. Ask an operator whether the"
                 " gateway has a certificate for this name, and whether it demands a client certificate"
@@ -691,6 +693,8 @@ def _describe(error: Exception) -> str:
     """Describe a network error without quoting any transmitted data."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not valid ({getattr(error, 'verify_message', error)})"
-    if isinstance(error, http.client.RemoteDisconnected):
+    if isinstance(error, http.client.RemoteDisconnected | ssl.SSLEOFError):
         return "it closed the connection without a response"
+    if isinstance(error, http.client.BadStatusLine):
+        return "its response is not HTTP"
     return "timed out" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or type(error).__name__

@@ -98,8 +98,8 @@ class Failover:
             self._connection.disconnect()
             return
         self._leave(is_outage=isinstance(error, ForeignResponse) and not _is_refusal(error))
-        # A failure to connect has already tried all addresses, and `HttpClient` repeats a throttled request itself.
-        if isinstance(error, Throttled) or not (was_connected or getattr(error, "code", "") == "proxy_failed"):
+        # A direct attempt to connect has tried all addresses, and `HttpClient` repeats a throttled request itself.
+        if isinstance(error, Throttled) or not (was_connected or self._connection.uses_proxy):
             self.should_repeat = False
 
     def on_response(self, reason: str) -> None:

@@ -404,8 +404,9 @@ class HttpClient:
         except OSError as error:
             if system.is_interruption(error):
                 raise
-            target = urlsplit(url)
-            raise network_error(target.netloc, error, is_connected=False, scheme=target.scheme) from None
+            if not (self.connection.uses_proxy and self.connection.has_other_address):
+                target = urlsplit(url)
+                raise network_error(target.netloc, error, is_connected=False, scheme=target.scheme) from None
 
     def probe(self, url: str, path: str, credential: str | None, json: bytes | None = None) -> Response | None:
         """GET `path`, or POST `json`, with this credential instead of the session's. Return None for any status 401."""
