@@ -15,11 +15,12 @@ VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["versi
 WAIT_LIMIT_S = 300
 # A Python outside Debian's packages could have its own certificate authorities, or no time zones.
 CHECK_PYTHON = """
-import ssl, sys, zoneinfo
+import os, ssl, sys, zoneinfo
 assert sys.version_info[:2] == (3, 15), sys.version
 zoneinfo.ZoneInfo("Europe/Paris")
 system = ssl.create_default_context(cafile="/etc/ssl/certs/ca-certificates.crt")
 assert ssl.create_default_context().get_ca_certs() == system.get_ca_certs() != []
+assert os.path.samefile(ssl.get_default_verify_paths().capath, "/etc/ssl/certs")  # SSL_CERT_FILE must not hide them.
 """
 
 
