@@ -277,7 +277,9 @@ def test_a_blocking_route_hides_no_error(number: int):
     assert _choose_error([OSError(number, "blocked"), refused]) is refused
 
 
-@pytest.mark.parametrize(("is_listening", "cause"), [(False, "refused"), (True, "reset|closed the connection|Broken pipe")])
+@pytest.mark.parametrize(
+    ("is_listening", "cause"), [(False, "refused"), (True, "reset|closed the connection|Broken pipe")]
+)
 def test_an_address_without_a_route_hides_no_error(monkeypatch: pytest.MonkeyPatch, cause: str, *, is_listening: bool):
     def resolve(host: str, port: int, *_: object, **__: object) -> list[Any]:
         # TCP has no route to a multicast address.

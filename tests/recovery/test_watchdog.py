@@ -196,6 +196,24 @@ async def test_a_cancelled_probe_closes_its_socket(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.new_database
+def test_a_cancelled_guard_still_ends_a_frozen_command(access: Access):
+    """Regression: a job that cancels long queries ended the guard, and the frozen command could not restart it."""
+    select_wait = "SELECT wait_event FROM pg_stat_activity WHERE pid = %s"
+    with as_owner(access) as owner, closing(psycopg.connect(access.owner, autocommit=True)) as guard:
+        with closing(psycopg.connect(access.owner)) as client:
+            pid, guard_pid = client.info.backend_pid, guard.info.backend_pid
+            client.pgconn.send_query(b"CREATE TEMP TABLE t (); COPY t FROM STDIN")
+            until(lambda: owner.execute("SELECT FROM pg_stat_progress_copy WHERE pid = %s", [pid]).rowcount)
+            guard.pgconn.send_query(watchdog.GUARD.format(pid=pid, after_s=0, every_s=3_600).encode())
+
+            def cancel_if_asleep() -> None:
+                if owner.execute(select_wait, [guard_pid]).fetchone() == ("PgSleep",):
+                    guard.cancel_safe()
+
+            until(lambda: cancel_if_asleep() or not owner.execute(select_wait, [pid]).rowcount)
+        owner.execute("SELECT pg_terminate_backend(%s)", [guard_pid])
+
+
 def test_the_guard_runs_no_function_of_another_schema(access: Access):
     with psycopg.connect(access.owner, autocommit=True) as guard:
         guard.execute("CREATE FUNCTION public.concat_ws(text, timestamptz, bigint) RETURNS text RETURN 1 / 0")

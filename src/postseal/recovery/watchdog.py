@@ -61,8 +61,8 @@ BEGIN
         before := progress;
         BEGIN
             PERFORM pg_sleep({every_s});
-        EXCEPTION WHEN query_canceled THEN  -- The command has ended, which is no error for the server's log.
-            EXIT;
+        EXCEPTION WHEN query_canceled THEN  -- The command cancels at its end, but an administrator may cancel earlier.
+            NULL;
         END;
         COMMIT;
     END LOOP;
