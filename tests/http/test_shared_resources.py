@@ -236,7 +236,9 @@ async def test_only_reads_continue_once_the_disks_reserve_runs_out(
     disk.has_room, disk.free_bytes = False, free_mib << 20
     async with running_service(Settings(), replace(access, disk=disk)) as service:
         app, path = App(service), "/v1/projects/apollo/subscriptions/new"
-        assert (await app.respond(build_request(app, path, credential, "PUT"))).status == status
+        response = await app.respond(build_request(app, path, credential, "PUT"))
+        assert response.status == status
+        assert b"taken effect" not in response.body
         assert await call(app, "/v1/keys", credential) == 200
 
 
