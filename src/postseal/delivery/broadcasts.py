@@ -42,6 +42,7 @@ MAX_UNFINISHED: Final = 100  # per project
 MAX_REFUSALS_SHOWN: Final = 1_000
 FAILED_STATES: Final = (State.CANCELLED, State.EXPIRED, State.DEAD, "rejected", "replaced", "refused")
 PATH: Final = "/v1/admin/projects/{project}/broadcasts"
+WAITS_FOR_SPACE: Final = "unsigned commands wait, because the database's disk is low: free some space on the server"
 REASONS: Final = (Reason.PAYLOAD_INVALID, Reason.IDEMPOTENCY_CONFLICT, Reason.SIGNING_UNAVAILABLE)
 
 DeviceList = Annotated[list[Id], Meta(min_length=1, max_length=MAX_LISTED)]
@@ -320,6 +321,8 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         operator.charge,
         operator.charge_copies,
     )
+    if accepted.new and outbox.gate.is_disk_low():
+        operator.warnings.add(WAITS_FOR_SPACE)
     if accepted.unknown:
         operator.warnings.add(
             f"the broadcast skipped unknown or retired devices, such as {', '.join(accepted.unknown)}"
@@ -401,11 +404,14 @@ def _view(broadcast: Document) -> View:
     return parts
 
 
-@operation("GET", PATH + "/{broadcast}", command="broadcast show TENANT PROJECT BROADCAST", show=_view)
+@operation("GET", PATH + "/{broadcast}", command="broadcast show TENANT PROJECT BROADCAST", sends=True, show=_view)
 async def show_broadcast(operator: Operator, request: OneBroadcast) -> Broadcast:
     """Show the progress of a broadcast, and up to 1,000 refused devices."""
     operator.require_no_debt()
-    return await describe(operator.connection, operator.tenant, request.project, request.broadcast, operator.charge)
+    shown = await describe(operator.connection, operator.tenant, request.project, request.broadcast, operator.charge)
+    if shown.states["waiting"] and operator_outbox(operator).gate.is_disk_low():
+        operator.warnings.add(WAITS_FOR_SPACE)
+    return shown
 
 
 # A redrive also locks the destination, so it cannot move a dead letter to the queue between the statements that follow.

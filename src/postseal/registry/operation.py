@@ -432,7 +432,7 @@ class Operation[In: Request, Out: Struct | None]:
     changes_state: bool = True
     """If False, a POST is safe to repeat, so its command never reports an unknown outcome."""
     sends: bool = False
-    """The function needs `Operator.delivery_database`."""
+    """The function needs `Operator.delivery_database` or `Operator.outbox`."""
     calls_receiver: bool = False
     """The function sends a request to a receiver. Its command refuses `--url`, which could mean that receiver."""
 
