@@ -402,8 +402,13 @@ async def test_the_sweep_waits_on_a_full_disk_and_takes_small_batches_on_a_low_o
     add_expired(access, device, 150)
     async with composed_sweep(QUICK, replace(access, disk=disk)) as sweeper:
         disk.free_bytes = 127 * MIB
-        with pytest.raises(AdminError, match="disk"):
+        with (
+            patch.object(sql, "set_expiries", AsyncMock(return_value=0)) as set_expiries,
+            patch.object(sql, "trim", AsyncMock(return_value=(0, None))) as trim,
+            pytest.raises(AdminError, match="disk"),
+        ):
             await sweeper.once()
+        assert (set_expiries.await_count, trim.await_count) == (0, 0)
         disk.free_bytes = 200 * MIB
         await sweeper.once(totals.append)
     assert totals[:2] == [100, 150]

@@ -283,7 +283,7 @@ class Sweeper:
                 break
             await asyncio.sleep(self._pause_s)
         self._after_feed = None  # A round over the tenants can end before a round over the feeds.
-        while not self._failure and (await self._trim() or self._after_feed):  # noqa: ASYNC110 - each pass does work
+        while self._has_space and not self._failure and (await self._trim() or self._after_feed):  # noqa: ASYNC110
             await asyncio.sleep(self._pause_s)
         if self._failure:
             raise self._failure
@@ -291,8 +291,16 @@ class Sweeper:
             raise AdminError(Reason.CONFLICT, self._suspension)
         return self.counts
 
+    @property
+    def _has_space(self) -> bool:
+        """Whether any part may run. Even setting an expiry needs space, because it copies the payload's row."""
+        return self._disk is None or self._disk.has_reserve
+
     async def _step(self) -> bool:
         """Run one step. Returns False at the end of a round that changed nothing, or if nothing works."""
+        if not self._has_space:
+            self._suspension, self._has_skipped = WAITS_FOR_SPACE, False
+            return False
         if not self._after:
             self._has_changed = self._has_skipped = False
         expiries = await self._attempt(
@@ -313,9 +321,6 @@ class Sweeper:
 
     async def _delete_expired(self, connection: Connection, *, most: int) -> Swept:
         if self._disk:
-            if not self._disk.has_reserve:
-                self._suspension = WAITS_FOR_SPACE
-                return Swept(0, "")
             most = min(most, max(self._disk.free_bytes // DISK_SHARES // self._max_payload_bytes, MIN_BATCH))
         # The check shares the deletion's transaction, so a failover cannot come between them.
         self._suspension = await explain_suspension(connection, self._grace_hours)
