@@ -135,13 +135,13 @@ async def _read_target_number(access: Access) -> int:
 
 @contextmanager
 def _reporting_pause(message: str) -> Generator[None]:
-    """Print the message if a signal or a database error ends the block."""
-    from postseal.recovery.watchdog import ServerSilent
+    """Print the message if a signal, a database error or a low disk ends the block."""
+    from postseal.recovery.watchdog import DiskLow, ServerSilent
 
     try:
         with explaining_interruption(lambda: say(message)):
             yield
-    except Unavailable, ServerSilent:
+    except Unavailable, ServerSilent, DiskLow:
         say(message)
         raise
     except psycopg.Error as error:

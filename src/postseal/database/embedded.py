@@ -286,8 +286,9 @@ class Disk:
     """Tracks free space, so that the service stops accepting envelopes before a full disk crashes PostgreSQL."""
 
     def __init__(self, home: Home, *, min_free_bytes: int, log: FilteringBoundLogger) -> None:
-        self._home = home
+        self.home = home
         self.min_free_bytes = min_free_bytes
+        self.reserve_bytes = min(min_free_bytes // 2, MAX_RESERVE_BYTES)
         self._log = log
         self.free_bytes = 0
         self.has_room = True
@@ -296,7 +297,18 @@ class Disk:
     @property
     def has_reserve(self) -> bool:
         """Whether PostgreSQL has room for its own writes. Without it, any write could crash the database."""
-        return self.free_bytes >= min(self.min_free_bytes // 2, MAX_RESERVE_BYTES)
+        return self.free_bytes >= self.reserve_bytes
+
+    def measure(self) -> int:
+        """Return the free bytes now, or 0 if they are unknown. Bulk work can fill a disk between two checks."""
+        try:
+            return min(shutil.disk_usage(folder).free for folder in self._list_folders())
+        except OSError:
+            return 0
+
+    def _list_folders(self) -> list[Path]:
+        """Each folder may be on a disk of its own."""
+        return [*filter(os.path.lexists, (self.home.data, self.home.data / "pg_wal"))] or [self.home.root]
 
     def check(self) -> None:
         """Update `free_bytes` and `has_room`, and log a change. A disk that cannot be measured has no room."""
@@ -305,8 +317,7 @@ class Disk:
         needed = self.min_free_bytes if self.has_room else to_resume
         why = None
         try:
-            # Each folder may be on a disk of its own.
-            folders = [*filter(os.path.lexists, (self._home.data, self._home.data / "pg_wal"))] or [self._home.root]
+            folders = self._list_folders()
             self.free_bytes = min(shutil.disk_usage(folder).free for folder in folders)
             if self.free_bytes < needed:
                 why = f"less than {needed // MIB} MiB are free on the disk of the database"

@@ -555,7 +555,7 @@ def _require_no_service(access: Access, connected_roles: Container[tuple[str]]) 
 
 
 async def _load(access: Access, archive: Path, manifest: Manifest, account: str, *, allow_violations: bool) -> Restored:
-    async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
+    async with watched(await connect(access.owner, prepare=False), access.owner, access.disk) as connection:
         with CommitWitness(connection) as witness:
             await connection.execute("BEGIN")
             await connection.execute(allow_long_work(min(cells.LOCK_WAIT_MS, LOCK_WAIT_MS)))

@@ -20,6 +20,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
 from postseal.database.access import Access, connect_at_startup, limiting_wait
+from postseal.database.embedded import Disk
 from postseal.database.migrate import check_durability, find_failover_risk, require_current_schema
 from postseal.database.pool import connect
 from postseal.database.transaction import (
@@ -75,6 +76,7 @@ class Cell:
     prefix: str
     number: int
     tenant: str
+    disk: Disk | None
     standbys: Counter[str] = field(default_factory=Counter[str])
     """The names of the standbys that `wait_for_standbys` has seen. Several standbys can have the same name."""
 
@@ -116,7 +118,7 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
     with connect_at_startup(access.owner) as checked, limiting_wait(checked):
         require_current_schema(checked, access.prefix)
         check_durability(checked)
-    async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
+    async with watched(await connect(access.owner, prepare=False), access.owner, access.disk) as connection:
         if await (await connection.execute("SELECT pg_backend_pid()")).fetchone() != (connection.info.backend_pid,):
             raise conflict("A connection pooler cannot hold this command's lock. Connect to PostgreSQL directly.")
         await connection.execute(allow_long_work(LOCK_WAIT_MS, is_local=False))
@@ -125,7 +127,7 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
         [[last_id]] = await (await connection.execute("SELECT last_value FROM stream_ids")).fetchall()
         heartbeat = asyncio.create_task(_send_heartbeats(connection))
         try:
-            yield Cell(connection, access.prefix, last_id >> CELL_BITS, tenant)
+            yield Cell(connection, access.prefix, last_id >> CELL_BITS, tenant, access.disk)
         finally:
             heartbeat.cancel()
 

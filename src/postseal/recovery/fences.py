@@ -8,6 +8,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from itertools import batched
 from typing import LiteralString, NamedTuple
 from uuid import UUID
 
@@ -16,6 +17,7 @@ from psycopg.rows import TupleRow
 
 from postseal.database.access import Access
 from postseal.database.pool import Part
+from postseal.database.postmaster import MIB
 from postseal.database.transaction import END_IT
 from postseal.delivery.sweep import explain_suspension
 from postseal.errors import AdminError, Reason
@@ -27,6 +29,10 @@ from postseal.registry.retention import is_on_hold
 DRAIN_S = 30.0
 DRAIN_POLL_S = 0.02
 BATCH_ROWS = 1_000
+LOW_DISK_BYTES = 512 * MIB
+"""Deleting a payload can write its size to the WAL. With less free space, batches shrink and wait for checkpoints."""
+LOW_DISK_BATCH_ROWS = 100
+LOW_DISK_WAL_BYTES = 8 * MIB
 FENCE_CHANGED = "Another command has changed the tenant's state. Run `postseal tenant list` in each cell."
 STILL_PAUSED = "The tenant is paused, but {} is still open. " + END_IT
 
@@ -276,13 +282,24 @@ async def delete_rows(cell: Cell, keep: tuple[str, ...]) -> None:
             await change_rows(cell, table, "DELETE FROM {}")
 
 
+NEEDS_CHECKPOINT: LiteralString = """
+SELECT 1 FROM pg_control_checkpoint() WHERE pg_current_wal_insert_lsn() - redo_lsn > %(bytes)s
+"""
+CHECKPOINT: LiteralString = "SET LOCAL ROLE NONE; CHECKPOINT; SET LOCAL ROLE {}"
+
+
 async def change_rows(cell: Cell, table: str, change: LiteralString, **parameters: object) -> None:
     """Apply an UPDATE or DELETE without a WHERE clause to the tenant's rows, in the caller's transaction."""
     # FOR UPDATE keeps each ctid valid. IS TRUE keeps the planner from scanning the tenant's index for each batch.
     where = " WHERE ctid = ANY (string_to_array(%(ctids)s, ' ')::tid[]) AND (tenant = %(tenant)s) IS TRUE"
     statement = sql.SQL(change + where).format(sql.Identifier(table))
     async for rows in read_batches(cell, table, "SELECT ctid FROM {} WHERE tenant = %(tenant)s FOR UPDATE"):
-        await cell.query(statement, ctids=" ".join(ctid for (ctid,) in rows), **parameters)
+        is_low = cell.disk is not None and cell.disk.measure() < LOW_DISK_BYTES
+        for batch in batched(rows, LOW_DISK_BATCH_ROWS if is_low else BATCH_ROWS, strict=False):
+            await cell.query(statement, ctids=" ".join(ctid for (ctid,) in batch), **parameters)
+            # `max_wal_size` only starts a checkpoint, and slows no writer. The embedded database's login may run one.
+            if is_low and await cell.query(NEEDS_CHECKPOINT, bytes=LOW_DISK_WAL_BYTES):
+                await cell.query(sql.SQL(CHECKPOINT).format(sql.Identifier(f"{cell.prefix}_owner")))
 
 
 async def read_batches(cell: Cell, table: str, query: LiteralString) -> AsyncIterator[list[TupleRow]]:

@@ -53,6 +53,7 @@ from postseal.recovery.fences import (
     resume,
     set_fence,
 )
+from postseal.recovery.watchdog import DiskLow
 from postseal.registry.signing_keys import PemFolder, SigningFailed, folder_of, path_of
 from postseal.registry.tenants import CAN_INSERT
 from postseal.settings import Settings
@@ -172,6 +173,7 @@ class Move:
         source, target = self.source, self.target
         if self.is_source_outdated:
             raise conflict(f"Cell {target.number} has no copy that can replace the rows here. Check --to.")
+        _require_room(target)
         await _check_cells(source, target)
         if not self.is_forced:
             await _check_history(source, target)
@@ -556,6 +558,12 @@ async def _check_credentials(source: Cell, target: Cell) -> None:
         )
 
 
+def _require_room(target: Cell) -> None:
+    """Stop a copy where the target's service stops new events. The rest of the disk remains for an abort."""
+    if target.disk and target.disk.measure() < target.disk.min_free_bytes:
+        raise DiskLow.below(target.disk, target.disk.min_free_bytes)
+
+
 async def _read_timeline(cell: Cell) -> int:
     [row] = await cell.query(READ_TIMELINE)
     return await check_timeline(cell.connection, row, {})
@@ -587,6 +595,7 @@ async def _copy_table(source: Cell, target: Cell, table: str) -> None:
     async def write_chunks() -> None:
         while True:
             chunk = await chunks.get()
+            _require_room(target)
             # Each chunk has its own COPY. The watchdog would end a COPY that waits long for the source.
             with target.naming_errors():
                 async with target.connection.cursor().copy(write) as copy:

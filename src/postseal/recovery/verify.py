@@ -125,7 +125,7 @@ async def verify(access: Access, *, signatures: Signatures = "all", progress: Pr
         connection = await connect(conninfo, prepare=False)
     except psycopg.OperationalError as error:
         raise StartupError(f"cannot reach the database: {first_line(error)}") from None
-    async with watched(connection, conninfo):
+    async with watched(connection, conninfo, access.disk):
         # Check the owner before the schema enters the search path. See `has_own_schema`.
         at, owner = await read_catalog(connection, f"SELECT now(), ({SCHEMA_OWNER})")
         if owner != f"{access.prefix}_owner":

@@ -1,4 +1,4 @@
-"""Keep a long command from waiting in silence for a frozen server, and from holding locks when it freezes.
+"""Keep a long command from waiting for a frozen server, from holding locks when it freezes, and from filling the disk.
 
 The command's statements have no deadline, and the kernel of a frozen server still answers TCP keepalives. A thread
 therefore logs in to the same server at intervals. A refused login counts as an answer, because the server may be full.
@@ -11,7 +11,7 @@ import threading
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import cache
-from typing import Any, LiteralString
+from typing import Any, LiteralString, Self
 
 import psycopg
 import structlog
@@ -20,6 +20,8 @@ from psycopg.conninfo import make_conninfo
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import FROZEN_AFTER_S
+from postseal.database.embedded import Disk
+from postseal.database.postmaster import MIB
 from postseal.database.session import closing_failed_login
 from postseal.database.transaction import Connection
 from postseal.errors import PostsealError
@@ -29,7 +31,9 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.recovery")
 
 PROBE_EVERY_S = 10.0
 SILENT_S = 60.0
-CHECK_EVERY_S = 0.1
+CHECK_EVERY_S = 0.02
+RESERVE_SHARES = 4
+"""A command may use the disk's reserve, so that an operator can still delete. One share remains for autovacuum."""
 GUARD_EVERY_S = 1.0
 MISSING_GUARD_ADVICE = (
     "The command continues, but it may keep its locks if it freezes. "
@@ -74,16 +78,33 @@ class ServerSilent(PostsealError):
     """A command gave up on a server that stopped answering."""
 
 
+class DiskLow(PostsealError):
+    """A command stopped before it filled the embedded database's disk."""
+
+    @classmethod
+    def below(cls, disk: Disk, limit_bytes: int) -> Self:
+        """Return the error for a disk that had less than `limit_bytes` free."""
+        return cls(
+            f"The command stopped, because less than {limit_bytes // MIB} MiB were free on the disk of "
+            f"{disk.home.root}. Enlarge the disk or free some space, but delete no file of the database. "
+            "Then repeat the command."
+        )
+
+
 @contextmanager
-def watching(connection: psycopg.BaseConnection[Any], conninfo: str) -> Generator[None]:
+def watching(connection: psycopg.BaseConnection[Any], conninfo: str, disk: Disk | None = None) -> Generator[None]:
     """Shut the connection down if its server falls silent, a deferred signal arrives, or this process freezes.
 
-    Raises ServerSilent.
+    A `disk` that is almost full also ends the connection. Raises ServerSilent and DiskLow.
     """
+    floor_bytes = disk.reserve_bytes // RESERVE_SHARES if disk else 0
+    if disk and disk.measure() < floor_bytes:
+        connection.pgconn.finish()
+        raise DiskLow.below(disk, floor_bytes)
     host, port, pid = connection.info.host, connection.info.port, connection.info.backend_pid
     server = make_conninfo(conninfo, host=host, port=port, hostaddr=connection.info.hostaddr, connect_timeout=0)
     duplicate = socket.socket(fileno=os.dup(connection.fileno()))  # The original may be closed and reused at any time.
-    stop, silent = threading.Event(), threading.Event()
+    stop, silent, full = threading.Event(), threading.Event(), threading.Event()
 
     async def watch() -> None:
         probing = asyncio.create_task(_wait_for_silence(server))
@@ -94,7 +115,11 @@ def watching(connection: psycopg.BaseConnection[Any], conninfo: str) -> Generato
                     if stop.is_set():
                         return
                     exit_if_signalled()
-                silent.set()
+                    if disk and disk.measure() < floor_bytes:
+                        full.set()
+                        break
+                else:
+                    silent.set()
             duplicate.shutdown(socket.SHUT_RDWR)
 
     threading.Thread(target=lambda: asyncio.run(watch()), name="watchdog", daemon=True).start()
@@ -103,6 +128,8 @@ def watching(connection: psycopg.BaseConnection[Any], conninfo: str) -> Generato
         yield
     except psycopg.Error:
         exit_if_signalled()
+        if disk and full.is_set():
+            raise DiskLow.below(disk, floor_bytes) from None
         if silent.is_set():
             raise ServerSilent(
                 f"The database at {host}, port {port} did not answer for {SILENT_S:g} s. A write may have committed. "
@@ -114,9 +141,9 @@ def watching(connection: psycopg.BaseConnection[Any], conninfo: str) -> Generato
 
 
 @asynccontextmanager
-async def watched(connection: Connection, conninfo: str) -> AsyncGenerator[Connection]:
+async def watched(connection: Connection, conninfo: str, disk: Disk | None = None) -> AsyncGenerator[Connection]:
     """Watch a connection until the block has ended and closed it."""
-    with watching(connection, conninfo):
+    with watching(connection, conninfo, disk):
         async with connection:
             yield connection
 
