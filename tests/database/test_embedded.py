@@ -75,7 +75,8 @@ def home(made_home: Path) -> Iterator[Path]:
     assert not left_running
 
 
-def test_server_is_private_and_set_for_durability(home: Path):
+def test_server_is_private_and_set_for_durability(home: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("POSTSEAL_PG_BUFFERS_MB", "256")
     with start(home) as server:
         settings = dict(query(server, "SELECT name, setting FROM pg_settings"))
         methods = query(server, "SELECT DISTINCT auth_method FROM pg_hba_file_rules")
@@ -83,7 +84,7 @@ def test_server_is_private_and_set_for_durability(home: Path):
         with pytest.raises(psycopg.OperationalError, match="no password supplied"):
             query(server, "SELECT 1", passfile="/nowhere")
     wanted = {"listen_addresses": "", "data_checksums": "on", "fsync": "on", "full_page_writes": "on"}
-    wanted |= {"wal_segment_size": str(4 << 20)}
+    wanted |= {"wal_segment_size": str(4 << 20), "wal_buffers": str((8 << 20) // 8192)}
     wanted |= {"synchronous_commit": "on", "password_encryption": "scram-sha-256"}
     assert {name: settings[name] for name in wanted} == wanted
     assert methods == [("scram-sha-256",)]

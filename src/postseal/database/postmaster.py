@@ -311,6 +311,8 @@ def _server_command(home: Home, binaries: Binaries, account: Account) -> list[st
     # The server removes its socket at exit. If the directory was moved, an absolute path could name another server's.
     quoted = str(home.run if home.data.is_symlink() else Path("..", home.run.name)).replace('"', '""')
     settings = SETTINGS | {"unix_socket_directories": f'"{quoted}"', "shared_buffers": f"{int(buffers_mb)}MB"}
+    # This is PostgreSQL's default for WAL segments of 16 MiB. It would otherwise limit the buffers to one segment.
+    settings["wal_buffers"] = f"{min(int(buffers_mb) * 1024 // 32, 16 * 1024)}kB"
     if exists(Path("/proc/self/cwd")):
         # With the real path, a moved server would overwrite its successor's pg_control at each checkpoint.
         settings["data_directory"] = "/proc/self/cwd"
