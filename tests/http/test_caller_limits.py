@@ -194,6 +194,33 @@ def test_a_report_reserves_a_set_of_limits_until_the_next_report(
         assert (steal(36), own.ask(signed_report).status) == (429, 200)
 
 
+@pytest.mark.parametrize(
+    ("events_from", "later_s", "thief", "device_now"),
+    [
+        (["192.0.2.1", "203.0.113.1"], 301, ["192.0.2.1"], "203.0.113.1"),
+        ([f"203.0.113.{host}" for host in (1, 2, 3, 4, 1, 5)], 0, ["192.0.2.1", "192.0.2.2"], "203.0.113.1"),
+        (["2001:db8:1:1::a"], 86_400, ["192.0.2.1", "192.0.2.2"], "2001:db8:1:1::b"),
+    ],
+    ids=["thief at a former address", "address in regular use", "new IPv6 privacy address"],
+)
+def test_a_device_keeps_its_limits_when_its_addresses_change(
+    site: Site, monkeypatch: pytest.MonkeyPatch, events_from: list[str], later_s: int, thief: list[str], device_now: str
+) -> None:
+    device, now_s = enrol(site.access, f"roaming-{later_s}"), [0.0]
+    token = device.token.reveal()
+    monkeypatch.setattr(
+        "postseal.service.compose.Authenticator", lambda *given: Authenticator(*given[:2], lambda: now_s[0])
+    )
+    monkeypatch.setattr(authentication, "CALLS", Rate(per_s=1, burst=50))
+    with running_site(site.access, Settings(trusted_proxies=("127.0.0.1/32",)), device=device) as own:
+        for sequence, address in enumerate(events_from, 1):
+            assert own.ask(post(token, device.envelope(sequence), x_forwarded_for=address)).status == 201
+        now_s[0] += later_s
+        for address in thief:
+            assert [own.ask(get(CALLS["device"], token, x_forwarded_for=address)).status for _ in range(12)][-1] == 429
+        assert own.ask(get(CALLS["device"], token, x_forwarded_for=device_now)).status == 200
+
+
 def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:
     assert {publisher.send().status for _ in range(12)} == {201}
     repeated = delivery()

@@ -24,7 +24,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
-from typing import LiteralString, Protocol
+from typing import LiteralString, NamedTuple, Protocol
 from uuid import UUID
 
 import structlog
@@ -52,6 +52,8 @@ ONCE_VALID_TTL_S = 86_400.0
 REVOKED_LOG_EVERY_S = 600.0
 PROVEN_PEERS = 4
 """How many peers are remembered for each device."""
+PROVEN_S = 300.0
+"""How long a proof counts, unless it is the device's latest. A thief may use a network that the device has left."""
 LIMIT_SETS = 3
 """One set for proven peers, one that a new peer can reserve, and one shared. More would let a thief cause more load."""
 RESERVED_S = 300.0
@@ -183,6 +185,20 @@ class RateLimited(Refused):
         self.correlation_id = correlation_id
 
 
+class _Proofs(NamedTuple):
+    """A device's proven peers, latest first, each with the time of its proof. They share one limit set."""
+
+    limit_set: int = -1
+    peers: tuple[tuple[str, float], ...] = ()
+
+    def includes(self, network: str, now_s: float) -> bool:
+        """Whether the `peer_key` counts as proven. The latest proof never expires, because a device can be idle."""
+        return any(
+            peer == network and (index == 0 or now_s - proven_s < PROVEN_S)
+            for index, (peer, proven_s) in enumerate(self.peers)
+        )
+
+
 class Authenticator:
     """Identifies and rate-limits callers. Its caches hold the SHA-256 of a credential, never the credential."""
 
@@ -203,8 +219,7 @@ class Authenticator:
         self._once_valid: Cache[bytes, str] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
         """The tenants of the credentials that are exempt from the peer limit."""
         self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
-        self._proven = Cache[str, tuple[int, tuple[str, ...]]](entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)
-        """By device: the number of its proven peers' limit set, and those peers."""
+        self._proven = Cache[str, _Proofs](entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)  # by device
         self._reserved = Cache[tuple[str, int], str](entries=ONCE_VALID_SIZE, ttl_s=RESERVED_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[tuple[Caller | None, float]]] = {}
 
@@ -303,16 +318,16 @@ class Authenticator:
         A new request proves its peer, unless it came through NATS, where a thief would have the same peer. Any other
         request may come from a thief, so it only moves its peer from the shared set to a reserved set.
         """
-        device = f"{caller.tenant}/{caller.device}"
-        proven_set, peers = self._proven.peek(device) or (-1, ())
-        if peer in peers:
-            return
-        *reservable, shared = _other_limit_sets(proven_set)
+        device, network = f"{caller.tenant}/{caller.device}", peer_key(peer)
+        proofs = self._proven.peek(device) or _Proofs()
+        *reservable, shared = _other_limit_sets(proofs.limit_set)
         if is_new and parse_address(peer):
-            self._proven.put(device, (proven_set if peers else caller.limit_set, (peer, *peers)[:PROVEN_PEERS]))
+            peers = (network, self._clock()), *(each for each in proofs.peers if each[0] != network)
+            limit_set = proofs.limit_set if proofs.peers else caller.limit_set
+            self._proven.put(device, _Proofs(limit_set, peers[:PROVEN_PEERS]))
             self._reserved.discard((device, caller.limit_set))
         elif caller.limit_set == shared:
-            self._reserved.put((device, reservable[0]), peer_key(peer))
+            self._reserved.put((device, reservable[0]), network)
 
     def peek(self, credential: str | None) -> Caller | None:
         """Return a cached caller, without verifying or charging."""
@@ -341,11 +356,10 @@ class Authenticator:
         return replace(caller, limit_set=limit_set) if limit_set else caller
 
     def _choose_limit_set(self, device: str, peer: str) -> int:
-        proven_set, peers = self._proven.peek(device) or (-1, ())
-        if peer in peers:
-            return proven_set
-        network = peer_key(peer)
-        *reservable, shared = _other_limit_sets(proven_set)
+        network, proofs = peer_key(peer), self._proven.peek(device) or _Proofs()
+        if proofs.includes(network, self._clock()):
+            return proofs.limit_set
+        *reservable, shared = _other_limit_sets(proofs.limit_set)
         for number in reservable:
             if self._reserved.peek((device, number)) in (None, network):
                 self._reserved.put((device, number), network)
