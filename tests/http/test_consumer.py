@@ -511,6 +511,24 @@ def test_a_second_thread_on_a_feed_gets_an_error_instead_of_the_same_events(proj
         assert names([waiting.result(WAIT_LIMIT_S), next(feed)]) == "a1 a2"
 
 
+def test_a_finished_read_is_taken_over_by_a_second_event_loop(project: Project):
+    feed = feed_of(project, AsyncFeed)
+    project.send(project.a, 1)
+
+    async def cancel_read() -> None:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await anext(feed)
+        await asyncio.wait([feed._exchanging])
+
+    async def read_on() -> str:
+        async with feed, asyncio.timeout(WAIT_LIMIT_S):
+            return names([await anext(feed)])
+
+    asyncio.run(cancel_read())
+    assert asyncio.run(read_on()) == "a1"
+
+
 def test_a_feed_does_not_hang_in_a_second_event_loop(project: Project):
     feed = feed_of(project, AsyncFeed, follow=True)
 

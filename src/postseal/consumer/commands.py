@@ -198,7 +198,7 @@ class Commands:
     """Sends commands with a sender's credential. Threads and forked children may share it.
 
     The requests of a burst start gradually: cancellations first, then those of the oldest call. At least 320
-    start per second. A call can therefore exceed its `wait_s` during a large burst.
+    start per second, unless an event loop is busy. A call can therefore exceed its `wait_s` during a large burst.
     All methods raise Refused if a retry cannot help or the device's queue is full (`destination_full`).
     They raise Unavailable after retrying for `retry_for_s` seconds.
     That time begins at the first failure, so a request that hangs is retried. Each attempt can hang for 30 seconds.

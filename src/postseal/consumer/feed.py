@@ -439,9 +439,10 @@ class AsyncFeed(_Reader):
                 # A cancelled caller may never read the result. asyncio would then log an error's traceback.
                 self._exchanging.add_done_callback(lambda done: done.cancelled() or done.exception())
             exchange = self._exchanging
-            if not exchange.done() and exchange.get_loop() is not asyncio.get_running_loop():
-                raise ValueError("A read of this feed has begun in another event loop. Create a feed for each loop.")
-            await asyncio.wait([exchange])  # After a cancellation, the next call waits for the same exchange.
+            if not exchange.done():
+                if exchange.get_loop() is not asyncio.get_running_loop():
+                    raise ValueError("A read of this feed began in another event loop. Create a feed for each loop.")
+                await asyncio.wait([exchange])  # After a cancellation, the next call waits for the same exchange.
             if self._exchanging is not exchange:
                 raise ValueError("Another task is reading this feed. Read it in one task, and pass the events on.")
             self._exchanging = None

@@ -19,9 +19,9 @@ from postseal.device.interrupts import Latch, interruptible
 
 MAX_STARTING: Final = 32
 STARTING_S: Final = 0.1
-"""A request counts as starting until it ends, but at most this long. So at least 320 start per second."""
+"""A request counts as starting until it ends, but at most this long. So 320 start per second, or more."""
 WAKING_S: Final = 1.0
-"""The most time that a caller gets to wake up. Otherwise a busy event loop would get ever more requests at once."""
+"""A request also counts while its caller wakes up, for at most this long. So a busy event loop gets fewer requests."""
 CHECK_S: Final = 0.01
 
 _rank: Final = ContextVar[float]("rank")
