@@ -90,20 +90,20 @@ async def test_a_tenant_is_deleted_although_its_wal_exceeds_the_free_space(
         assert owner.execute("SELECT FROM payloads").rowcount == 0
 
 
-async def test_a_move_stops_where_the_target_refuses_events_and_can_be_aborted(disk: Path | None, access: Access):
+async def test_a_move_stops_before_the_target_refuses_events_and_can_be_aborted(disk: Path | None, access: Access):
     if disk is None:
         return
     add_payloads(access, 1_000)
     with open_home(disk / "home") as there:
         await number_cell(there, 1)
-        fill(disk, leave_mib=MIN_FREE_MIB + 20)
+        fill(disk, leave_mib=MIN_FREE_MIB * 3 // 2 + 20)
         for steps_before_refusal in (["paused"], []):
             steps = list[str]()
-            with pytest.raises(DiskLow, match=f"less than {MIN_FREE_MIB} MiB"):
+            with pytest.raises(DiskLow, match=f"less than {MIN_FREE_MIB * 3 // 2} MiB"):
                 async with open_cell(access, "acme") as source, open_cell(there, "acme") as target:
                     await Move(source, target, Settings(), "os:ada", on_step=steps.append).run()
             assert steps == steps_before_refusal
-            assert shutil.disk_usage(disk).free > MIN_FREE_MIB // 2 * MIB
+            assert shutil.disk_usage(disk).free > (MIN_FREE_MIB if steps else MIN_FREE_MIB // 2) * MIB
             fill(disk, leave_mib=MIN_FREE_MIB // 2 + 20)
             async with open_cell(access, "acme") as source, open_cell(there, "acme") as target:
                 assert await Move(source, target, Settings(), "os:ada").abort()

@@ -195,7 +195,6 @@ async def test_a_cancelled_probe_closes_its_socket(monkeypatch: pytest.MonkeyPat
         read_until_closed(silent)
 
 
-@pytest.mark.new_database
 def test_a_cancelled_guard_still_ends_a_frozen_command(access: Access):
     """Regression: a job that cancels long queries ended the guard, and the frozen command could not restart it."""
     select_wait = "SELECT wait_event FROM pg_stat_activity WHERE pid = %s"
@@ -214,6 +213,7 @@ def test_a_cancelled_guard_still_ends_a_frozen_command(access: Access):
         owner.execute("SELECT pg_terminate_backend(%s)", [guard_pid])
 
 
+@pytest.mark.new_database
 def test_the_guard_runs_no_function_of_another_schema(access: Access):
     with psycopg.connect(access.owner, autocommit=True) as guard:
         guard.execute("CREATE FUNCTION public.concat_ws(text, timestamptz, bigint) RETURNS text RETURN 1 / 0")

@@ -559,9 +559,9 @@ async def _check_credentials(source: Cell, target: Cell) -> None:
 
 
 def _require_room(target: Cell) -> None:
-    """Stop a copy where the target's service stops new events. The rest of the disk remains for an abort."""
-    if target.disk and target.disk.measure() < target.disk.min_free_bytes:
-        raise DiskLow.below(target.disk, target.disk.min_free_bytes)
+    """Stop a copy well before the target's service refuses the events of its own tenants."""
+    if target.disk and target.disk.measure() < (limit_bytes := target.disk.min_free_bytes * 3 // 2):
+        raise DiskLow.below(target.disk, limit_bytes)
 
 
 async def _read_timeline(cell: Cell) -> int:
