@@ -21,7 +21,7 @@ from device.hostile import answer, between, forward, listening, problem, respond
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant, signing_key
 from postseal.cli import operations
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.errors import PARTLY_DONE, AdminError, Reason, StartupError, Unavailable
 from postseal.registry.operation import Operator
 from postseal.service.compose import running_service
@@ -352,6 +352,26 @@ def test_a_wait_for_a_blocked_command_names_the_remedy(remote: Cli, tenant: str,
     remote(*send, "--idempotency-key", "k")
     assert remote("destination", "disable", *send[2:5]).code == 0
     assert "Enable its destination" in remote(*send, "--idempotency-key", "k", "--wait", "1").err
+
+
+def test_an_operator_learns_that_a_broadcast_waits_for_disk_space(
+    local: Cli, tenant: str, send: tuple[str, ...], keys: Path, shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("POSTSEAL_SIGNING_KEYS_DIR", str(keys))
+    words = ("broadcast", "send", tenant, "apollo", *send[-2:], "--all", "--json")
+    assert "disk is low" not in local(*words).err
+    monkeypatch.setattr(WriteGate, "is_disk_low", lambda _: True)
+    sent = local(*words)
+    assert "disk is low" in sent.err
+    monkeypatch.setenv("POSTSEAL_KINDS_DIR", str(keys / "missing"))  # Showing needs none of the settings for sending.
+    shown = local("broadcast", "show", tenant, "apollo", json.loads(sent.out)["broadcast"])
+    assert (shown.code, "disk is low" in shown.err) == (0, True)
+
+    async def is_low_for_remote_operators() -> bool:
+        async with running_service(Settings(), shared_access) as service:
+            return service.operator("ada", tenant, None).is_disk_low()
+
+    assert asyncio.run(is_low_for_remote_operators())
 
 
 def test_repeating_a_cancelled_broadcast_warns(remote: Cli, tenant: str, send: tuple[str, ...]) -> None:

@@ -170,6 +170,8 @@ class Operator:
         """The service's logins for the other database roles. A command has none."""
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None
         """Receives the duration of each transaction's work, even if it failed."""
+        self.is_disk_low: Callable[[], bool] = lambda: False
+        """Whether broadcasts wait for space on the embedded database's disk."""
         self.charge: Callable[[float], None] = lambda _permits: None
         """Charges the caller's rate limit. Call it before the commit, because the caller may disconnect at any time."""
         self.charge_copies: Callable[[int, int], Callable[[], None]] = lambda _copies, _bytes: lambda: None

@@ -74,7 +74,7 @@ class Service:
 
     def operator(self, account: str, tenant: str | None, projects: Collection[str] | None) -> Operator:
         """Build the operator of an authenticated request."""
-        return Operator(
+        operator = Operator(
             self.admin,
             self.settings,
             account,
@@ -85,6 +85,8 @@ class Service:
             outbox=self.outbox,
             access=self.sampler.access,
         )
+        operator.is_disk_low = self.outbox.gate.is_disk_low
+        return operator
 
     def charge_to(self, caller: Caller, operator: Operator) -> None:
         """Count the operator's work against the caller's rate limit."""

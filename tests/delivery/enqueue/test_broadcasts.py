@@ -26,7 +26,7 @@ from outgoing import (
     require_whole,
     signing_key,
 )
-from postseal.database.access import Access, WriteGate
+from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery import broadcasts, commands, destinations, pending
 from postseal.delivery.dead_letters import DISMISS_LISTED, DeadFilter, dismiss_some, redrive_some
@@ -463,20 +463,6 @@ async def test_the_relay_does_not_fill_the_disk(
             await delivery.relay.once()
             await delivery.relay.serve_broadcasts()
             assert (destination.highest(), devices[0].highest()) == (intents, signed)
-
-
-@pytest.mark.usefixtures("devices")
-@pytest.mark.parametrize(("free_bytes", "warnings"), [(199, {broadcasts.WAITS_FOR_SPACE}), (200, set[str]())])
-async def test_an_operator_learns_that_a_broadcast_waits_for_disk_space(
-    outbox: Outbox, access: Access, free_bytes: int, warnings: set[str]
-):
-    outbox = replace(outbox, gate=WriteGate(Mock(min_free_bytes=100, free_bytes=free_bytes, has_room=True)))
-    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
-        sender, reader = (Operator(admin, Settings(), "owner-1", TENANT, outbox=outbox) for _ in range(2))
-        request = broadcasts.BroadcastToSend(PROJECT, "proposal-decision", decision(), all_devices=True)
-        accepted = await broadcasts.send_broadcast(sender, request)
-        await broadcasts.show_broadcast(reader, broadcasts.OneBroadcast(PROJECT, accepted.broadcast))
-    assert sender.warnings == reader.warnings == warnings
 
 
 @pytest.mark.parametrize("first", ["once", "serve_broadcasts"])
