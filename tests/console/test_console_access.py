@@ -482,6 +482,8 @@ def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, bare: Tenant):
     until(lambda: set(bare.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
     actions = {"retirement.retire_device", "GET /{tenant}/{project}/now", "health.show_device"}
     assert set(bare.sql(query.replace("reason", "action"))) == actions
+    # Both tenants have a project of this name, but the request was for the other tenant's.
+    assert bare.sql(query.replace("reason", "project") + " AND reason = 'not_found'") == [None]
 
 
 def test_another_site_cannot_choose_the_action_of_an_audit_event(site: ConsoleSite, bare: Tenant):

@@ -487,6 +487,7 @@ def test_a_refresh_that_hangs_marks_the_page_as_out_of_date(page: Page, tenant: 
     }""")
     page.locator("#live").press("Enter")
     expect(page.locator("#stale")).to_be_visible()
+    expect(page.locator("#live")).to_have_text("Waiting")
 
 
 def test_a_change_that_ends_after_its_dialog_was_closed_is_shown(page: Page, tenant: Tenant):

@@ -164,7 +164,9 @@ class Console:
             # For a session of all tenants, audit under the tenant and project in the path, which `authorise` checked.
             if caller and not caller.tenant and visit and visit.tenant != NONE:
                 caller = replace(caller, tenant=visit.tenant, projects=frozenset({visit.project} - {NONE}))
-            self._refusals.audit(refusal, caller, request.peer, request.path.get("project"), request.action)
+            is_other_tenant = caller and request.path.get("tenant") not in (NONE, caller.tenant)
+            project = None if is_other_tenant else request.path.get("project")
+            self._refusals.audit(refusal, caller, request.peer, project, request.action)
         response = render(page, visit) if isinstance(page, Page) else page
         if visit:
             self._charge(request, response.body)

@@ -127,7 +127,7 @@ async function refresh({ force }) {
   $("#stale").hidden = isCurrent || mustReload;
   $("#stale p").textContent = (page && $(".panel .notice strong", page)?.textContent) ?? NO_RESPONSE;
   const isHeldBack = !force && isInUse();
-  if (liveButton) liveButton.textContent = isHeldBack && !sessionStorage.paused ? "Waiting" : "Live";
+  if (liveButton) liveButton.textContent = (isHeldBack || !isCurrent) && !sessionStorage.paused ? "Waiting" : "Live";
   if (isCurrent && !isHeldBack) regions.forEach((region, index) => replaceRegion(region, fresh[index]));
   // The change may have deleted the object that this page shows.
   if (mustReload && mayLeave()) location.assign($(".parent")?.href ?? location.href);
