@@ -367,11 +367,11 @@ def test_an_operator_learns_that_a_broadcast_waits_for_disk_space(
     shown = local("broadcast", "show", tenant, "apollo", json.loads(sent.out)["broadcast"])
     assert (shown.code, "disk is low" in shown.err) == (0, True)
 
-    async def is_low_for_remote_operators() -> bool:
+    async def do_remote_operators_see_the_disk() -> bool:
         async with running_service(Settings(), shared_access) as service:
-            return service.operator("ada", tenant, None).is_disk_low()
+            return service.operator("ada", tenant, None).gate is service.outbox.gate
 
-    assert asyncio.run(is_low_for_remote_operators())
+    assert asyncio.run(do_remote_operators_see_the_disk())
 
 
 def test_repeating_a_cancelled_broadcast_warns(remote: Cli, tenant: str, send: tuple[str, ...]) -> None:

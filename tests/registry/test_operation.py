@@ -1,6 +1,8 @@
 """Default behaviour of every operation."""
 
+from contextlib import nullcontext
 from dataclasses import replace
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -8,9 +10,9 @@ from effects import counts
 from msgspec.inspect import StrType
 
 from fleet import as_owner, enrol, issue, local_operator
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import FAILURES_IN_A_ROW, Database
-from postseal.errors import AdminError, Refused
+from postseal.errors import AdminError, Refused, WritesRefused
 from postseal.registry.fields import AuditReason, ProjectFilter, Request
 from postseal.registry.operation import Operator, load_operations, operation
 from postseal.registry.retention import NewHold, place_hold
@@ -140,6 +142,31 @@ def test_only_reasons_bring_free_text_into_the_audit_log() -> None:
         if field.annotation != AuditReason
     }
     assert unchecked == {"login", "url", "envelope", "kind", "public_key"}
+
+
+@pytest.mark.parametrize(("revokes", "batches"), [(False, 2), (True, 4)])
+@pytest.mark.parametrize("uses_transact", [True, False])
+async def test_a_bulk_change_stops_before_it_fills_the_disk(
+    database: Database, revokes: bool, batches: int, uses_transact: bool
+) -> None:
+    """Regression: a redrive filled the embedded database's disk, and PostgreSQL could not start again."""
+    done = list[None]()
+
+    @operation("POST", atomic=False, resumable=True, revokes=revokes)
+    async def change_all(operator: Operator, _request: Query) -> None:
+        for _ in range(4):
+            await (operator.transact(Operator.execute, "SELECT") if uses_transact else operator.require_credential())
+            done.append(None)
+
+    disk = Mock(floor_bytes=32, measure=lambda: 33 - len(done))
+    with nullcontext() if revokes else pytest.raises(WritesRefused, match="partly done"):
+        await change_all(Operator(database, Settings(), "os:ada", gate=WriteGate(disk)), Query())
+    assert len(done) == batches
+
+
+def test_revocations_run_on_an_almost_full_disk() -> None:
+    bulk = [each for each in load_operations() if each.resumable]
+    assert [each for each in bulk if each.revokes != bool({"revoke", "withdraw"} & {*each.command.split()})] == []
 
 
 def test_a_change_in_several_transactions_is_resumable_unless_a_repeat_could_add_something() -> None:

@@ -412,9 +412,8 @@ def _run_locally(session: Session, tenant: str | None, warn: Warn, operation: An
     async def run(access: Access) -> Any:
         async with AsyncExitStack() as stack:
             admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
-            operator = Operator(admin, session.settings, session.account, tenant)
             gate = WriteGate(access.disk)
-            operator.is_disk_low = gate.is_disk_low
+            operator = Operator(admin, session.settings, session.account, tenant, gate=gate)
             await gate.refresh(admin)  # This logs a durability problem, which stops only new deliveries.
             if operation.method == "POST":
                 from postseal.delivery.failover import has_unrecorded_rollback  # noqa: PLC0415 - reads start faster

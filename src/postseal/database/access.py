@@ -147,6 +147,11 @@ class WriteGate:
         if self._disk and not self._disk.has_reserve:
             raise WritesRefused(DISK_FULL)
 
+    def require_floor(self) -> None:
+        """Raise WritesRefused if bulk work must stop. This measures the disk, because that work fills it quickly."""
+        if self._disk and self._disk.measure() < self._disk.floor_bytes:
+            raise WritesRefused(DISK_FULL)
+
     def is_disk_low(self) -> bool:
         """Whether the embedded database's disk has less than twice the space at which writes stop."""
         return self._disk is not None and self._disk.free_bytes < 2 * self._disk.min_free_bytes

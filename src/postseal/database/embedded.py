@@ -289,6 +289,8 @@ class Disk:
         self.home = home
         self.min_free_bytes = min_free_bytes
         self.reserve_bytes = min(min_free_bytes // 2, MAX_RESERVE_BYTES)
+        self.floor_bytes = self.reserve_bytes // 4
+        """Bulk work may use the reserve, so that an operator can still delete. This much remains for autovacuum."""
         self._log = log
         self.free_bytes = 0
         self.has_room = True

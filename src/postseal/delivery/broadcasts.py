@@ -321,7 +321,7 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         operator.charge,
         operator.charge_copies,
     )
-    if accepted.new and operator.is_disk_low():
+    if accepted.new and operator.gate.is_disk_low():
         operator.warnings.add(WAITS_FOR_SPACE)
     if accepted.unknown:
         operator.warnings.add(
@@ -409,7 +409,7 @@ async def show_broadcast(operator: Operator, request: OneBroadcast) -> Broadcast
     """Show the progress of a broadcast, and up to 1,000 refused devices."""
     operator.require_no_debt()
     shown = await describe(operator.connection, operator.tenant, request.project, request.broadcast, operator.charge)
-    if shown.states["waiting"] and operator.is_disk_low():
+    if shown.states["waiting"] and operator.gate.is_disk_low():
         operator.warnings.add(WAITS_FOR_SPACE)
     return shown
 

@@ -32,8 +32,6 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.recovery")
 PROBE_EVERY_S = 10.0
 SILENT_S = 60.0
 CHECK_EVERY_S = 0.02
-RESERVE_SHARES = 4
-"""A command may use the disk's reserve, so that an operator can still delete. One share remains for autovacuum."""
 GUARD_EVERY_S = 1.0
 MISSING_GUARD_ADVICE = (
     "The command continues, but it may keep its locks if it freezes. "
@@ -97,7 +95,7 @@ def watching(connection: psycopg.BaseConnection[Any], conninfo: str, disk: Disk 
 
     A `disk` that is almost full also ends the connection. Raises ServerSilent and DiskLow.
     """
-    floor_bytes = disk.reserve_bytes // RESERVE_SHARES if disk else 0
+    floor_bytes = disk.floor_bytes if disk else 0
     if disk and disk.measure() < floor_bytes:
         connection.pgconn.finish()
         raise DiskLow.below(disk, floor_bytes)

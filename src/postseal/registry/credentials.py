@@ -375,6 +375,7 @@ def _ask_to_revoke(given: Document) -> str:
     "POST",
     atomic=False,
     resumable=True,
+    revokes=True,
     command="credential revoke TENANT --all",
     confirm=_ask_to_revoke,
     show="{revoked} revoked",

@@ -375,6 +375,7 @@ FROM page ORDER BY device DESC, code_hash DESC LIMIT 1
     "POST",
     atomic=False,
     resumable=True,
+    revokes=True,
     command="device withdraw TENANT --all",
     confirm="Withdraw all unused codes and fleet codes of tenant {tenant}?",
     show="{withdrawn} withdrawn",

@@ -28,6 +28,7 @@ from msgspec import Struct
 from psycopg import AsyncCursor
 
 from postseal.correlation import new_correlation_id
+from postseal.database.access import WriteGate
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import PLAN_EACH_TIME
 from postseal.errors import (
@@ -154,6 +155,7 @@ class Operator:
         sender: Any = None,
         outbox: Any = None,
         access: Any = None,
+        gate: WriteGate | None = None,
     ) -> None:
         self.database = database
         self.settings = settings
@@ -168,10 +170,12 @@ class Operator:
         """The outbox, for operations that declare `sends`."""
         self.access = access
         """The service's logins for the other database roles. A command has none."""
+        self.gate = gate or WriteGate()
+        """Knows the free space on the embedded database's disk."""
+        self.stops_on_full_disk = False
+        """Whether the running operation checks the disk before each transaction."""
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None
         """Receives the duration of each transaction's work, even if it failed."""
-        self.is_disk_low: Callable[[], bool] = lambda: False
-        """Whether broadcasts wait for space on the embedded database's disk."""
         self.charge: Callable[[float], None] = lambda _permits: None
         """Charges the caller's rate limit. Call it before the commit, because the caller may disconnect at any time."""
         self.charge_copies: Callable[[int, int], Callable[[], None]] = lambda _copies, _bytes: lambda: None
@@ -264,6 +268,7 @@ class Operator:
         """
         if self._connection is not None:
             return await step(self, *args, **kwargs)
+        self._require_space()
 
         async def work(connection: Connection) -> T:
             operator = copy(self)
@@ -281,6 +286,10 @@ class Operator:
         kind = f"{self.operation_name}:{step.__name__}"
         return await self.database.transact(work, tenant=self.tenant_filter, kind=kind)
 
+    def _require_space(self) -> None:
+        if self.stops_on_full_disk:
+            self.gate.require_floor()
+
     async def use_nonce(self, nonce: str) -> None:
         """Record a nonce in the current transaction. Raises Repeated if the credential has used it."""
         digest = hashlib.sha256(f"{self.credential_id} {nonce}".encode()).digest()
@@ -289,7 +298,8 @@ class Operator:
             raise Repeated
 
     async def require_credential(self) -> None:
-        """Raise like `transact` if the credential has ended. Call this before a step that does not use `transact`."""
+        """Raise like `transact` if the credential has ended or the disk is full. Call this before any other step."""
+        self._require_space()
         if self.credential_uuid:  # LOCK_CREDENTIAL checks only transactions that have a transaction id.
             await self.transact(lambda step: step.execute("SELECT pg_current_xact_id()"))
 
@@ -427,6 +437,8 @@ class Operation[In: Request, Out: Struct | None]:
     """If False, the function opens its own transactions with `Operator.transact`."""
     resumable: bool = False
     """A failure can leave the change partly done, and the same request completes it. The error says so."""
+    revokes: bool = False
+    """The operation locks out a thief. Unlike other resumable operations, it also runs on an almost full disk."""
     counts_matches: bool = False
     """The function counts the rows that a bulk change would affect."""
     may_do_nothing: bool = False
@@ -549,6 +561,7 @@ class Operation[In: Request, Out: Struct | None]:
         operator = copy(operator)
         operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
         if not self.atomic:
+            operator.stops_on_full_disk = self.resumable and not self.revokes
             await operator.transact(self._begin, request, nonce)
             # The request now holds no connection, so the tenant's limit on connections does not slow it down.
             if operator.tenant_filter:

@@ -74,7 +74,7 @@ class Service:
 
     def operator(self, account: str, tenant: str | None, projects: Collection[str] | None) -> Operator:
         """Build the operator of an authenticated request."""
-        operator = Operator(
+        return Operator(
             self.admin,
             self.settings,
             account,
@@ -84,9 +84,8 @@ class Service:
             sender=self.sender,
             outbox=self.outbox,
             access=self.sampler.access,
+            gate=self.outbox.gate,
         )
-        operator.is_disk_low = self.outbox.gate.is_disk_low
-        return operator
 
     def charge_to(self, caller: Caller, operator: Operator) -> None:
         """Count the operator's work against the caller's rate limit."""
