@@ -8,6 +8,7 @@ debt exceeds TIME_SLICE_S.
 import asyncio
 import ipaddress
 import math
+import socket
 import time
 import types
 from collections import OrderedDict, deque
@@ -23,6 +24,7 @@ from msgspec import Struct
 from postseal.errors import Unavailable
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
+IPV4_MAPPED = bytes(10) + b"\xff\xff"
 
 MAX_KEYS = 100_000
 """Buckets per limiter. Evicting the least recently used bucket grants its key one extra burst."""
@@ -393,10 +395,15 @@ class RateLimiter:
 
 def peer_key(address: str) -> str:
     """Return a peer's rate limit key: its IPv4 address, or its IPv6 /64, since one host can use the whole prefix."""
-    ip = parse_address(address.partition("%")[0])
-    if isinstance(ip, ipaddress.IPv6Address):
-        return str(ipaddress.IPv6Network((ip, 64), strict=False))
-    return str(ip or address)
+    if ":" not in address:
+        return address
+    try:  # This runs for each request of a device, and `ipaddress` would take twenty times as long.
+        packed = socket.inet_pton(socket.AF_INET6, address.partition("%")[0])
+    except OSError, ValueError:
+        return address
+    if packed.startswith(IPV4_MAPPED):
+        return socket.inet_ntoa(packed.removeprefix(IPV4_MAPPED))
+    return f"{socket.inet_ntop(socket.AF_INET6, packed[:8] + bytes(8))}/64"
 
 
 def parse_address(text: str) -> IpAddress | None:

@@ -30,7 +30,7 @@ from postseal.errors import Reason, Unavailable
 from postseal.http.routing import ApiRequest
 from postseal.limits import Rate, RateLimiter
 from postseal.registry import authentication
-from postseal.registry.authentication import Authenticator
+from postseal.registry.authentication import Authenticator, Caller, Role
 from postseal.registry.kind_schemas import infer_schema
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -199,9 +199,11 @@ def test_a_report_reserves_a_set_of_limits_until_the_next_report(
     [
         (["192.0.2.1", "203.0.113.1"], 301, ["192.0.2.1"], "203.0.113.1"),
         ([f"203.0.113.{host}" for host in (1, 2, 3, 4, 1, 5)], 0, ["192.0.2.1", "192.0.2.2"], "203.0.113.1"),
+        ([f"203.0.113.{host}" for host in (1, 2, 2, 2, 2)], 1, ["192.0.2.1", "192.0.2.2"], "203.0.113.1"),
+        ([f"203.0.113.{host}" for host in (1, 2, 3, 4, 5)], 2, ["203.0.113.1"], "203.0.113.5"),
         (["2001:db8:1:1::a"], 86_400, ["192.0.2.1", "192.0.2.2"], "2001:db8:1:1::b"),
     ],
-    ids=["thief at a former address", "address in regular use", "new IPv6 privacy address"],
+    ids=["thief at a former address", "address in regular use", "one busy address", "too many", "IPv6 privacy"],
 )
 def test_a_device_keeps_its_limits_when_its_addresses_change(
     site: Site, monkeypatch: pytest.MonkeyPatch, events_from: list[str], later_s: int, thief: list[str], device_now: str
@@ -219,6 +221,17 @@ def test_a_device_keeps_its_limits_when_its_addresses_change(
         for address in thief:
             assert [own.ask(get(CALLS["device"], token, x_forwarded_for=address)).status for _ in range(12)][-1] == 429
         assert own.ask(get(CALLS["device"], token, x_forwarded_for=device_now)).status == 200
+
+
+def test_signed_requests_prolong_the_proof_of_an_address() -> None:
+    """A device may send one event over IPv6, and then only reports over IPv4."""
+    caller, now_s = Caller("acme", "account", "d1", Role.DEVICE, "id", frozenset()), [0.0]
+    authenticator = Authenticator(Mock(), Rate(1, 1), lambda: now_s[0])
+    for address in ("203.0.113.1", "2001:db8::1"):
+        authenticator.on_valid_signature(caller, address, is_new=True)
+    for now_s[0] in (200, 400, 600):
+        authenticator.on_valid_signature(caller, "203.0.113.1", is_new=False)
+    assert authenticator._choose_limit_set("acme/d1", "203.0.113.1") == caller.limit_set
 
 
 def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:

@@ -316,16 +316,21 @@ class Authenticator:
         """Separate the peer's limits from those of a thief. Set `is_new` only if the request is known to be no repeat.
 
         A new request proves its peer, unless it came through NATS, where a thief would have the same peer. Any other
-        request may come from a thief, so it only moves its peer from the shared set to a reserved set.
+        request may come from a thief, so it only prolongs a proof, or moves its peer from the shared set to a
+        reserved set.
         """
         device, network = f"{caller.tenant}/{caller.device}", peer_key(peer)
         proofs = self._proven.peek(device) or _Proofs()
         *reservable, shared = _other_limit_sets(proofs.limit_set)
-        if is_new and parse_address(peer):
-            peers = (network, self._clock()), *(each for each in proofs.peers if each[0] != network)
+        is_proven = proofs.includes(network, now_s := self._clock())
+        if is_new and (is_proven or parse_address(peer)):
+            peers = (network, now_s), *(each for each in proofs.peers if each[0] != network)
             limit_set = proofs.limit_set if proofs.peers else caller.limit_set
             self._proven.put(device, _Proofs(limit_set, peers[:PROVEN_PEERS]))
             self._reserved.discard((device, caller.limit_set))
+        elif is_proven:
+            peers = tuple((each, now_s if each == network else proven_s) for each, proven_s in proofs.peers)
+            self._proven.put(device, proofs._replace(peers=peers))
         elif caller.limit_set == shared:
             self._reserved.put((device, reservable[0]), network)
 
