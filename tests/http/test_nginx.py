@@ -122,7 +122,7 @@ def test_ambiguous_and_oversized_heads_are_rejected(proxy: Proxy) -> None:
 
 
 @pytest.mark.parametrize(
-    ("setting", "raw"), [("header_timeout 15s", b"GET /"), ("body_timeout 60s", post(None, b"{}")[:-1])]
+    ("setting", "raw"), [("header_timeout 60s", b"GET /"), ("body_timeout 60s", post(None, b"{}")[:-1])]
 )
 def test_stalled_client_is_disconnected(site: Site, setting: str, raw: bytes) -> None:
     with running_nginx(site, {setting: f"{setting.split(maxsplit=1)[0]} 2s"}) as proxy, pytest.raises(ConnectionError):

@@ -65,7 +65,7 @@ _STATUS_AND_TITLE_OF_REASON = {
     Reason.BELOW_REPLAY_FLOOR: (409, "The sequence is not above the replay floor"),
     Reason.SEQUENCE_CONFLICT: (409, "The sequence is taken by another event"),
     Reason.SEQUENCE_BEYOND_WINDOW: (409, "The sequence is too far ahead"),
-    Reason.UNAVAILABLE: (503, "The service is unavailable, or the outcome is unknown"),
+    Reason.UNAVAILABLE: (503, "The service is unavailable, or cannot confirm the request"),
     Reason.ENROLMENT_REFUSED: (403, "The enrolment is refused"),
     Reason.CLAIM_REPEATED: (409, "The claim number is not greater than the previous one"),
     Reason.POSITION_LOST: (409, "The feed does not have this position"),
