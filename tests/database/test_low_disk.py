@@ -3,6 +3,8 @@
 import asyncio
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -71,6 +73,18 @@ async def test_a_statement_is_stopped_before_it_fills_the_disk(disk: Path | None
         until(lambda: owner.execute(RUNNING, [endless]).rowcount == 0)
         with pytest.raises(DiskLow):
             await verify(access)
+
+
+def test_a_bulk_change_on_the_server_is_refused_below_the_floor(disk: Path | None):
+    if disk is None:
+        return
+    with open_home(disk / "home") as access:
+        device = enrol(access)
+        fill(disk, leave_mib=24)
+        command = [Path(sys.executable).with_name("postseal"), "device", "retire", "acme", device.name]
+        command += ["--data-dir", disk / "home"]
+        ran = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_LIMIT_S, check=False)
+    assert (ran.returncode, "almost full" in ran.stderr) == (1, True), ran.stderr
 
 
 async def test_a_tenant_is_deleted_although_its_wal_exceeds_the_free_space(

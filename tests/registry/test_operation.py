@@ -1,18 +1,20 @@
 """Default behaviour of every operation."""
 
-from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
 
 import psycopg
 import pytest
-from effects import counts
+from effects import counts, scalar
 from msgspec.inspect import StrType
 
 from fleet import as_owner, enrol, issue, local_operator
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import FAILURES_IN_A_ROW, Database
+from postseal.delivery.retirement import retire_device
 from postseal.errors import AdminError, Refused, WritesRefused
+from postseal.registry.credentials import CredentialFilter, revoke_credentials
+from postseal.registry.devices import DeviceName, withdraw_all_invitations
 from postseal.registry.fields import AuditReason, ProjectFilter, Request
 from postseal.registry.operation import Operator, load_operations, operation
 from postseal.registry.retention import NewHold, place_hold
@@ -144,29 +146,38 @@ def test_only_reasons_bring_free_text_into_the_audit_log() -> None:
     assert unchecked == {"login", "url", "envelope", "kind", "public_key"}
 
 
-@pytest.mark.parametrize(("revokes", "batches"), [(False, 2), (True, 4)])
+@pytest.mark.parametrize(("projects", "free_bytes"), [(None, 33), (["apollo"], 161)], ids=["local", "over HTTP"])
 @pytest.mark.parametrize("uses_transact", [True, False])
 async def test_a_bulk_change_stops_before_it_fills_the_disk(
-    database: Database, revokes: bool, batches: int, uses_transact: bool
+    database: Database, access: Access, projects: list[str] | None, free_bytes: int, uses_transact: bool
 ) -> None:
     """Regression: a redrive filled the embedded database's disk, and PostgreSQL could not start again."""
+    enrol(access)
     done = list[None]()
 
-    @operation("POST", atomic=False, resumable=True, revokes=revokes)
+    @operation("POST", "/change", atomic=False, resumable=True)
     async def change_all(operator: Operator, _request: Query) -> None:
         for _ in range(4):
             await (operator.transact(Operator.execute, "SELECT") if uses_transact else operator.require_credential())
             done.append(None)
 
-    disk = Mock(floor_bytes=32, measure=lambda: 33 - len(done))
-    with nullcontext() if revokes else pytest.raises(WritesRefused, match="partly done"):
-        await change_all(Operator(database, Settings(), "os:ada", gate=WriteGate(disk)), Query())
-    assert len(done) == batches
+    gate = WriteGate(Mock(floor_bytes=32, reserve_bytes=128, measure=lambda: free_bytes - len(done)))
+    with pytest.raises(WritesRefused, match="partly done"):
+        await change_all(Operator(database, Settings(), "ada", "acme", projects, gate=gate), Query())
+    assert len(done) == 2
 
 
-def test_revocations_run_on_an_almost_full_disk() -> None:
-    bulk = [each for each in load_operations() if each.resumable]
-    assert [each for each in bulk if each.revokes != bool({"revoke", "withdraw"} & {*each.command.split()})] == []
+async def test_a_thief_can_be_locked_out_on_an_almost_full_disk(database: Database, access: Access) -> None:
+    enrol(access, "d1")
+    operator = local_operator(database)
+    operator.gate = WriteGate(Mock(floor_bytes=32, measure=lambda: 0))
+    await revoke_credentials(operator, CredentialFilter(device="d1"))
+    await withdraw_all_invitations(operator, Request())
+    with pytest.raises(WritesRefused, match="partly done"):  # Its queue is left for later.
+        await retire_device(operator, DeviceName("d1"))
+    with as_owner(access) as owner:
+        assert scalar(owner, "SELECT retired_at IS NOT NULL FROM devices")
+        assert scalar(owner, "SELECT bool_and(revoked_at IS NOT NULL) FROM credentials")
 
 
 def test_a_change_in_several_transactions_is_resumable_unless_a_repeat_could_add_something() -> None:

@@ -147,9 +147,12 @@ class WriteGate:
         if self._disk and not self._disk.has_reserve:
             raise WritesRefused(DISK_FULL)
 
-    def require_floor(self) -> None:
-        """Raise WritesRefused if bulk work must stop. This measures the disk, because that work fills it quickly."""
-        if self._disk and self._disk.measure() < self._disk.floor_bytes:
+    def require_floor(self, *, may_use_reserve: bool) -> None:
+        """Raise WritesRefused if bulk work must stop. This measures the disk, because that work fills it quickly.
+
+        Without the reserve, the service refuses every tenant's changes. So a tenant's own work stops above it.
+        """
+        if (disk := self._disk) and disk.measure() < disk.floor_bytes + (0 if may_use_reserve else disk.reserve_bytes):
             raise WritesRefused(DISK_FULL)
 
     def is_disk_low(self) -> bool:

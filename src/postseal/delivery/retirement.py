@@ -68,6 +68,7 @@ class _Destination(Struct):
     checks_projects=True,
     atomic=False,
     resumable=True,
+    revokes=True,
     command="device retire TENANT DEVICE...",
     show="device {device} of tenant {tenant} retired",
 )
@@ -82,6 +83,7 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     while (retired := await operator.transact(_retire, request)) is None:
         pass
     has_changed, destinations = retired
+    operator.stops_on_full_disk = True  # The device is locked out now, and the rest is bulk work.
     # Nothing enters a retired device's queue. A long queue must not delay the retirement, so it has its own batches.
     for destination in destinations:
         after = 0
