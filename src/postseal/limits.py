@@ -397,7 +397,7 @@ def peer_key(address: str) -> str:
     """Return a peer's rate limit key: its IPv4 address, or its IPv6 /64, since one host can use the whole prefix."""
     if ":" not in address:
         return address
-    try:  # This runs for each request of a device, and `ipaddress` would take twenty times as long.
+    try:  # This runs for each request of a device, and `ipaddress` would take over ten times as long.
         packed = socket.inet_pton(socket.AF_INET6, address.partition("%")[0])
     except OSError, ValueError:
         return address
