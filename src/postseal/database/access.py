@@ -150,7 +150,7 @@ class WriteGate:
     def require_floor(self, *, may_use_reserve: bool) -> None:
         """Raise WritesRefused if bulk work must stop. This measures the disk, because that work fills it quickly.
 
-        Without the reserve, the service refuses every tenant's changes. So a tenant's own work stops above it.
+        Below the reserve, the service refuses every tenant's changes. So work over HTTP must leave the reserve free.
         """
         if (disk := self._disk) and disk.measure() < disk.floor_bytes + (0 if may_use_reserve else disk.reserve_bytes):
             raise WritesRefused(DISK_FULL)

@@ -171,7 +171,7 @@ class Operator:
         self.access = access
         """The service's logins for the other database roles. A command has none."""
         self.gate = gate or WriteGate()
-        """Knows the free space on the embedded database's disk."""
+        """The gate, which knows the free space on the embedded database's disk."""
         self.stops_on_full_disk = False
         """Whether the running operation checks the disk before each transaction."""
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None
@@ -298,7 +298,10 @@ class Operator:
             raise Repeated
 
     async def require_credential(self) -> None:
-        """Raise like `transact` if the credential has ended or the disk is full. Call this before any other step."""
+        """Raise like `transact` if the credential has ended or the disk is full.
+
+        Call this before each step that does not use `transact`.
+        """
         self._require_space()
         if self.credential_uuid:  # LOCK_CREDENTIAL checks only transactions that have a transaction id.
             await self.transact(lambda step: step.execute("SELECT pg_current_xact_id()"))
