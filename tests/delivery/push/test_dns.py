@@ -123,6 +123,17 @@ async def test_resolved_address_with_a_scope_is_refused(resolver: Resolver, monk
         await resolver.resolve("acme", "scoped")
 
 
+@pytest.mark.parametrize("host", ["localhost", "localhost.", "app.localhost"])
+async def test_localhost_resolves_on_a_machine_with_only_ipv6(host: str, monkeypatch: pytest.MonkeyPatch):
+    def like_glibc(*_: object, flags: int, **__: object) -> list[tuple[object, ...]]:
+        found = ["::1"] if flags & socket.AI_ADDRCONFIG else ["::1", "127.0.0.1"]
+        return [(0, 0, 0, "", (address, 0)) for address in found]
+
+    monkeypatch.setattr(_socket, "getaddrinfo", like_glibc)
+    with closing(Resolver(ONLY_LOCALHOST, (), queue_timeout_s=30, timeout_s=30)) as resolver:
+        assert await resolver.resolve("acme", host) == ["127.0.0.1"]
+
+
 async def test_dns_rebinding_is_defeated_by_one_vetted_lookup_per_connection(monkeypatch: pytest.MonkeyPatch):
     results = [["127.0.0.1"], ["127.0.0.2"], ["127.0.0.2", "127.0.0.1"]]
     monkeypatch.setattr(addresses, "_getaddrinfo", lambda _: results.pop(0))

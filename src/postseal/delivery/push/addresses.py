@@ -329,8 +329,10 @@ class Resolver:
 
 
 def _getaddrinfo(host: str) -> list[str]:
+    # AI_ADDRCONFIG omits an IP version that the machine has only on its loopback interface.
+    flags = 0 if host.removesuffix(".").rpartition(".")[2] == "localhost" else socket.AI_ADDRCONFIG
     # `socket.getaddrinfo` holds the GIL three times as long, to convert two numbers of each result to enums.
-    infos = _socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
+    infos = _socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=flags)
     # The fourth item of an IPv6 socket address is its scope id, which vetting must see.
     return [f"{address[0]}%{address[-1]}" if any(address[3:]) else str(address[0]) for *_, address in infos]
 
