@@ -150,6 +150,9 @@ def unavailable(correlation_id: bytes, event_identity: bytes | None = None, why:
 class PostsealError(Exception):
     """Base class of all postseal errors. They can be pickled, so a process pool can return them."""
 
+    idempotency_key: str | None = None
+    """The key with which a failed call of `Commands` can be repeated without sending a second command."""
+
     def __reduce__(self) -> tuple[object, ...]:
         """Bypass `__init__`, whose parameters differ from `args` in most subclasses."""
         return _restore_error, (type(self), self.args), vars(self)

@@ -799,3 +799,6 @@ def test_a_refused_wait_names_the_stored_command(plane: Plane):
         commands.call("sensor", "heartbeat", beat(1))
     [stored] = plane.operate(list_commands, CommandsQuery(project=PROJECT)).items
     assert (refused.value.reason, stored.command in refused.value.detail) == ("unauthenticated", True)
+    with Commands(plane.url, credential(plane), PROJECT) as commands:
+        key = refused.value.idempotency_key
+        assert commands.send("sensor", "heartbeat", beat(1), idempotency_key=key) == stored.command

@@ -192,6 +192,26 @@ def test_a_refusal_after_a_lost_response_names_the_key(plane: Plane):
     assert "may be stored" not in str(refused.value)
 
 
+@pytest.mark.usefixtures("device")
+def test_a_failed_send_can_be_repeated_with_the_key_of_its_error(plane: Plane):
+    stored: list[bytes] = []
+
+    def lose_response(request: bytes) -> bytes:
+        stored.append(forward(plane.url, request))
+        return TIMEOUT
+
+    sender = credential(plane, "sender")
+    with (
+        proxy(plane, lose_response) as url,
+        Commands(url, sender, PROJECT, retry_for_s=0) as commands,
+        pytest.raises(Unavailable) as failed,
+    ):
+        commands.send("sensor", "heartbeat", beat(1))
+    with Commands(plane.url, sender, PROJECT) as commands:
+        repeated = commands.send("sensor", "heartbeat", beat(1), idempotency_key=failed.value.idempotency_key)
+    assert repeated.encode() in stored[0]
+
+
 def test_a_claim_that_arrives_after_its_retry_does_not_fence_the_reader(plane: Plane, device: Device):
     send(device, 1)
     device.sync()

@@ -254,7 +254,7 @@ class Commands:
         key = _prepare_call(wait_s, options)
         with ranked():
             command = self.send(device, kind, data, **options)
-            with _advising_on_stored(command, key):
+            with _adding_key(key), _advising_on_stored(command, key):
                 return self.result(command, wait_s=wait_s)
 
     def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
@@ -387,9 +387,10 @@ class Commands:
         if not IDEMPOTENCY_KEY.fullmatch(key):
             raise ValueError(f"The idempotency key is malformed. Use {PATTERNS[IDEMPOTENCY_KEY.pattern]}.")
         advice = f"The command may be stored: repeat it only with idempotency_key={key!r}, or it may run twice."
-        return self._request(
-            "POST", path, schema, document=Raw(body), headers={"Idempotency-Key": key}, if_unknown=advice
-        )
+        with _adding_key(key):
+            return self._request(
+                "POST", path, schema, document=Raw(body), headers={"Idempotency-Key": key}, if_unknown=advice
+            )
 
     def _request[T](self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
         """Use an idle connection, so that a long poll does not delay other threads."""
@@ -420,6 +421,15 @@ def _prepare_call(wait_s: float, options: CommandOptions) -> str:
     if (key := options.get("idempotency_key")) is None:
         key = options["idempotency_key"] = str(uuid4())
     return key
+
+
+@contextmanager
+def _adding_key(key: str) -> Generator[None]:
+    try:
+        yield
+    except PostsealError as error:
+        error.idempotency_key = key
+        raise
 
 
 @contextmanager
@@ -533,7 +543,7 @@ class AsyncCommands:
         key = _prepare_call(wait_s, options)
         with ranked():
             command = await self.send(device, kind, data, **options)
-            with _advising_on_stored(command, key):
+            with _adding_key(key), _advising_on_stored(command, key):
                 return await self.result(command, wait_s=wait_s)
 
     async def result(self, command: str, *, wait_s: float = 30.0) -> dict[str, Any] | None:
