@@ -33,7 +33,7 @@ from postseal.cli.output import (
     text,
 )
 from postseal.cli.parsing import Between, Command, Parameter, UsageError, flag
-from postseal.database.access import Access, WriteGate
+from postseal.database.access import DISK_FULL, UNSAFE_WRITE, Access, WriteGate
 from postseal.database.pool import Part
 from postseal.errors import (
     PARTLY_DONE,
@@ -588,12 +588,12 @@ class RemoteService:
     def run(self, warn: Warn, operation: AnyOperation, request: Request) -> Any:
         """Return the operation's result with all its pages. Raises like `send`."""
         request, if_unknown = _prepare_repeat(operation, request)
-        if_fenced = USE_NEW_CELL  # A move can begin between two transactions of the operation.
+        if_refused = ""  # A move can begin, or the disk can fill, between two transactions of the operation.
         if if_unknown and (key := getattr(request, "idempotency_key", None)):
-            if_fenced += f". Repeat the command only with --idempotency-key {key}"
+            if_refused = f". Repeat the command only with --idempotency-key {key}"
         if operation.resumable:
             if_unknown = "The outcome is unknown: repeat the command to complete the change"
-            if_fenced += f". {PARTLY_DONE}"
+            if_refused += f". {PARTLY_DONE}"
         pager = Pager(operation, request)
         while pager.request is not None:
             path, values = _encode(operation, pager.request)
@@ -602,20 +602,25 @@ class RemoteService:
                 has_body = operation.fields.keys() - operation.path_fields
                 arguments = {"document": values if has_body else None, "if_unknown": if_unknown}
             work_s = 0 if operation.method == "GET" and operation.atomic else BULK_WORK_S
-            pager.add(self.send(operation.method, path, operation.result_type, if_fenced, work_s=work_s, **arguments))
+            pager.add(self.send(operation.method, path, operation.result_type, if_refused, work_s=work_s, **arguments))
             for warning in self._transport.warnings:
                 warn(f"warning: {warning}")
         return pager.result
 
-    def send(self, method: str, path: str, result_type: Any, if_fenced: str = USE_NEW_CELL, **arguments: Any) -> Any:
-        """Send one request with the arguments of `Transport.call`. Raises AdminError and RemoteUnavailable."""
+    def send(self, method: str, path: str, result_type: Any, if_refused: str = "", **arguments: Any) -> Any:
+        """Send one request with the arguments of `Transport.call`. Raises AdminError and RemoteUnavailable.
+
+        `if_refused` replaces `if_unknown` if the tenant is fenced or the service refuses writes.
+        """
         arguments["query"] = arguments.get("query", {}) | self._query
         try:
             return self._transport.call(method, path, result_type, headers=self._headers, retries=False, **arguments)
         except Refused as error:
             raise AdminError(error.reason, error.detail or error.reason) from None
         except Unavailable as error:
-            raise RemoteUnavailable(if_fenced if error.is_fenced else str(error), error.retry_after_s) from None
+            blocker = next((each for each in (DISK_FULL, UNSAFE_WRITE) if each in str(error)), None)
+            refusal = USE_NEW_CELL if error.is_fenced else blocker
+            raise RemoteUnavailable(refusal + if_refused if refusal else str(error), error.retry_after_s) from None
 
 
 def _encode(operation: AnyOperation, request: Request) -> tuple[str, dict[str, Any]]:

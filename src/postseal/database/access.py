@@ -70,9 +70,10 @@ SIGNAL_POLL_S = 0.1
 MAX_LOCKS_PER_LOGIN = 10_000
 """About a third of the embedded database's lock table."""
 GATE_VALID_S = 2.0
-DISK_FULL = "the database's disk is almost full: writes are refused until it has space and inodes"
 WAL_SIZES_MIB = (2048, 1024, 512, 256, 128, 64, 32)
 """The values of the embedded database's `max_wal_size`."""
+# Commands with `--url` recognise these two details of `unavailable` as refusals.
+DISK_FULL = "the database's disk is almost full: writes are refused until it has space and inodes"
 UNSAFE_WRITE = "the database could lose or duplicate this write: see `durability_problem` in the log"
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
