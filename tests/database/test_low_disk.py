@@ -104,7 +104,9 @@ async def test_a_tenant_is_deleted_although_its_wal_exceeds_the_free_space(
         assert owner.execute("SELECT FROM payloads").rowcount == 0
 
 
-async def test_a_move_stops_before_the_target_refuses_events_and_can_be_aborted(disk: Path | None, access: Access):
+async def test_a_move_stops_before_the_target_refuses_events_and_can_be_aborted(
+    disk: Path | None, access: Access, tmp_path: Path
+):
     if disk is None:
         return
     add_payloads(access, 1_000)
@@ -121,3 +123,10 @@ async def test_a_move_stops_before_the_target_refuses_events_and_can_be_aborted(
             fill(disk, leave_mib=MIN_FREE_MIB // 2 + 20)
             async with open_cell(access, "acme") as source, open_cell(there, "acme") as target:
                 assert await Move(source, target, Settings(), "os:ada").abort()
+        (file := tmp_path / "target.toml").write_text(
+            f'data_dir = "{disk / "home"}"\nmin_free_disk_mb = {MIN_FREE_MIB}'
+        )
+        command = [Path(sys.executable).with_name("postseal"), "tenant", "move", "acme", "--to", file]
+        command += ["--database-url", access.owner]
+        ran = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=WAIT_LIMIT_S)
+        assert ("MiB were free" in ran.stderr, "--abort" in ran.stderr) == (True, False), ran.stderr

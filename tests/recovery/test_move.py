@@ -588,7 +588,7 @@ async def test_a_move_names_the_cell_whose_disk_is_full(cells: Cells, tmp_path: 
     execute(cell, f"CREATE TRIGGER fill BEFORE INSERT ON {table} EXECUTE FUNCTION public.fill()")
     failed = await run_command(cells.source, "move", *target_options(cells, tmp_path))
     execute(cell, "DROP FUNCTION public.fill CASCADE")
-    assert "disk is full" in failed.stderr
+    assert ("disk is full" in failed.stderr, "--abort" in failed.stderr) == (True, True)
     assert re.findall(r"error is in cell (\d)", failed.stderr) == [str(number)]
 
 

@@ -2,9 +2,9 @@
 
 # ruff: noqa: PLC0415 - the other `tenant` commands start faster without these imports
 
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import psycopg
@@ -48,10 +48,12 @@ def move_tenant(
     from postseal.recovery.fences import read_fence, resume
     from postseal.recovery.move import Move
 
-    say_once = cache(say)
+    say_once, advice = cache(say), set[str]()
+    on_pause = partial(advice.add, MOVE_INTERRUPTED)  # A move that fails earlier leaves nothing to abort.
 
     async def resume_here(here: Access) -> int:
         async with open_cell(here, tenant) as source:
+            on_pause()
             await resume(source, session.account)
             return source.number
 
@@ -64,6 +66,8 @@ def move_tenant(
                 "`postseal migrate --config TARGET_FILE --cell NUMBER`."
             )
         async with open_cell(here, tenant) as source, open_cell(there, tenant) as target:
+            if abort or await read_fence(source):
+                on_pause()
             move = Move(
                 source,
                 target,
@@ -72,6 +76,7 @@ def move_tenant(
                 has_key_store=key_store,
                 is_forced=force,
                 is_source_outdated=discard_source,
+                on_pause=on_pause,
                 on_step=lambda step: say(STEPS.get(step, step)),
                 on_warning=say_once,
             )
@@ -96,7 +101,7 @@ def move_tenant(
             "cell has had no failover or restore since the move began, use --force."
         )
     settings = _load_target(session, to) if to else None
-    with _reporting_pause(MOVE_INTERRUPTED), session.access(as_owner=True) as here:
+    with _reporting_pause(advice), session.access(as_owner=True) as here:
         if settings is None:
             cell = run_until_signal(resume_here(here))
         else:
@@ -134,18 +139,19 @@ async def _read_target_number(access: Access) -> int:
 
 
 @contextmanager
-def _reporting_pause(message: str) -> Generator[None]:
-    """Print the message if a signal, a database error or a low disk ends the block."""
+def _reporting_pause(advice: Collection[str]) -> Generator[None]:
+    """Print `advice` if a signal, a database error or a low disk ends the block. The block may add to it."""
     from postseal.recovery.watchdog import DiskLow, ServerSilent
 
+    def explain(*notes: str) -> None:
+        if line := " ".join([*advice, *notes]):
+            say(line)
+
     try:
-        with explaining_interruption(lambda: say(message)):
+        with explaining_interruption(explain):
             yield
-    except Unavailable, ServerSilent, DiskLow:
-        say(message)
-        raise
-    except psycopg.Error as error:
-        say(" ".join([message, *getattr(error, "__notes__", [])]))  # See `Cell.naming_errors`.
+    except (Unavailable, ServerSilent, DiskLow, psycopg.Error) as error:
+        explain(*getattr(error, "__notes__", []))  # See `Cell.naming_errors`.
         raise
 
 
@@ -199,7 +205,7 @@ def delete_tenant(
         confirm(f"{found} Delete all its data there, including unread events? {PERMANENT}")
     # With --force, another cell may serve the tenant. Resuming it here would make it active in both cells.
     advice = "" if force else f" To keep the tenant instead, run `postseal tenant move {tenant} --abort --force`."
-    with _reporting_pause(DELETION_INTERRUPTED + advice), session.access(as_owner=True) as access:
+    with _reporting_pause([DELETION_INTERRUPTED + advice]), session.access(as_owner=True) as access:
         logins = run_until_signal(run(access, fence))
     if logins:
         say(f"Drop these database logins, unless another tenant or cell uses them: {', '.join(logins)}.")

@@ -91,6 +91,8 @@ class Move:
     """Whether the operator has confirmed that no third cell has the tenant."""
     is_source_outdated: bool = False
     """Whether the operator has confirmed that the source's rows may be deleted without a new copy."""
+    on_pause: Callable[[], None] = lambda: None
+    """Called before the pause is written, because a failure can leave the outcome of that commit unknown."""
     on_step: Callable[[str], None] = lambda _step: None
     on_warning: Callable[[str], None] = lambda _warning: None
 
@@ -188,6 +190,7 @@ class Move:
         # The first wait finds a frozen application while the tenant still works.
         if is_active and (blocker := await drain(source)):
             raise conflict(STILL_ACTIVE.format(blocker))
+        self.on_pause()
         async with source.transaction():
             await set_fence(source, self.account, Fence("leaving", move, self.target.number))
         self.on_step("paused")
