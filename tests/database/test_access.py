@@ -128,6 +128,7 @@ UNUSUAL = {
     "standard_conforming_strings": "off",
     "array_nulls": "off",
     "transform_null_equals": "on",
+    "exit_on_error": "on",
     "row_security": "on",
     "client_min_messages": "error",
     "default_transaction_isolation": "serializable",

@@ -90,7 +90,7 @@ SET_SESSION: LiteralString = """
        set_config('TimeZone', 'UTC', {local}), set_config('bytea_output', 'hex', {local}),
        set_config('extra_float_digits', '1', {local}), set_config('quote_all_identifiers', 'off', {local}),
        set_config('standard_conforming_strings', 'on', {local}), set_config('array_nulls', 'on', {local}),
-       set_config('transform_null_equals', 'off', {local})
+       set_config('transform_null_equals', 'off', {local}), set_config('exit_on_error', 'off', {local})
 """
 REPEAT_SESSION: LiteralString = ", " + SET_SESSION.format(local="true")
 """A pooler may run each transaction in another session, which lacks the settings of `session.SET_UP`."""
