@@ -83,7 +83,7 @@ def sign_in(connection: HTTPConnection, home: Path) -> str:
     environment = os.environ | {"POSTSEAL_CONSOLE_PORT": str(connection.port)}
     token = subprocess.check_output(command, text=True, env=environment).strip().partition("#")[2]
     headers = {"Origin": f"http://127.0.0.1:{connection.port}", "Content-Type": "application/x-www-form-urlencoded"}
-    connection.request("POST", "/sign-in", f"secret={token}", headers)
+    connection.request("POST", "/sign-in", f"secret={token}&payloads=on", headers)
     with connection.getresponse() as response:
         return response.headers["Set-Cookie"].partition(";")[0]
 

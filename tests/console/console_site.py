@@ -99,9 +99,9 @@ class ConsoleSite:
         return self.portal.call(create_link, self.service.operator("os:ada", tenant, None), NewLink(**rights)).link
 
     def sign_in(self, secret: str = "", **form: str) -> Visitor:
-        """Start a session, by default for all tenants."""
+        """Start a session, by default for all tenants. `form` replaces the checkboxes' defaults."""
         visitor = Visitor(self.url)
-        reply = visitor.post("/sign-in", secret=secret or self.link(), **form)
+        reply = visitor.post("/sign-in", secret=secret or self.link(), **form or {"payloads": "on"})
         assert reply.status == 303, reply.text
         visitor.cookie = reply.headers["Set-Cookie"].partition(";")[0]
         [visitor.csrf] = visitor.get("/-/-/projects").find(r'name="csrf" value="(\w+)"')

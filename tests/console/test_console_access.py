@@ -316,7 +316,7 @@ def test_a_session_stays_in_its_projects(site: ConsoleSite, tenant: Tenant):
     enrol(site.access, "rover", tenant=tenant.name, project="gemini")
     new_destination(site.access, "archive", tenant=tenant.name, project="gemini")
     tenant.enqueue("archive", "gemini")
-    visitor = site.sign_in(issue(site.access, tenant.name, None, ["gemini"], "operator").reveal(), payloads="on")
+    visitor = site.sign_in(issue(site.access, tenant.name, None, ["gemini"], "operator").reveal())
     assert {visitor.get(page).status for page in tenant.pages()} == {404}
     assert visitor.post(f"/{tenant.name}/gemini/{RETIRE}").status == 404
     for page in [*tenant.pages(), tenant.base + "deliveries?state=pending", tenant.base + "audit/export"]:
@@ -354,6 +354,12 @@ def test_a_read_only_session_changes_nothing(site: ConsoleSite, sample: Tenant):
     assert {visitor.post(f"{sample.base}operations/{name}").status for name in writes} == {403}
     assert not [page for page in sample.pages() if "data-dialog" in visitor.get(page).text]
     assert PRIVATE in visitor.get(sample.base + "events").text
+
+
+def test_the_checkboxes_also_limit_a_pasted_link(site: ConsoleSite, bare: Tenant):
+    site.sign_in(site.link(bare.name), read_only="on")
+    rights = bare.sql("SELECT ARRAY[may_write, may_read_payloads] FROM console_sessions WHERE tenant = %s")
+    assert rights == [[False, False]]
 
 
 def test_a_session_without_payloads_sees_none(site: ConsoleSite, sample: Tenant):
@@ -460,6 +466,13 @@ def test_signing_in_needs_https_or_a_loopback_name(site: ConsoleSite, origin: st
 def test_the_console_url_may_have_capitals_and_the_default_port(site: ConsoleSite, tmp_path: Path):
     with running_console(site.access, tmp_path, console_url="https://Console.Example:443") as proxied:
         assert Visitor(proxied.url).post("/sign-in", "https://console.example", secret=proxied.link()).status == 303
+
+
+def test_a_console_url_without_tls_is_explained(site: ConsoleSite, tmp_path: Path):
+    """The browser would drop the cookie, and show the form again without a message."""
+    with running_console(site.access, tmp_path, console_url="http://console.example") as proxied:
+        reply = Visitor(proxied.url).post("/sign-in", "http://console.example", secret=proxied.link())
+    assert (reply.status, "needs HTTPS" in reply.text) == (403, True)
 
 
 def test_forged_cookies_are_limited_and_lock_no_session_out(site: ConsoleSite, sample: Tenant, tmp_path: Path):

@@ -623,6 +623,17 @@ def test_other_ports_get_no_cookie_and_bookmarks_still_work(page: Page, site: Co
     assert "cookie" not in page.goto(site.api_url + "/healthz").request.all_headers()
 
 
+def test_a_link_from_another_site_reaches_its_page(page: Page, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    """The browser withholds the cookie from the first request. Behind a proxy, the console has no private host."""
+    monkeypatch.setattr("postseal.console.app.has_private_host", lambda _: False)
+    page.goto(sample.base + "devices")
+    link = f'<a href="{page.url}?status=silent">Open</a>'
+    page.route("http://chat.example/", lambda route: route.fulfill(content_type="text/html", body=link))
+    page.goto("http://chat.example/")
+    page.get_by_role("link").click()
+    expect(page.locator("tbody .name")).to_have_text(["valve"])
+
+
 def test_sign_out_and_in_by_keyboard(page: Page, tenant: Tenant):
     page.goto("/")
     follow(page, page.get_by_role("button", name="Sign out"))

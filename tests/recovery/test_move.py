@@ -769,7 +769,9 @@ async def test_console_sessions_do_not_start_during_a_move_or_follow_it(cells: C
         token = (await create_link(local_operator(service.admin), NewLink())).link.partition("#")[2]
         await cells.stop_at("paused")
         with pytest.raises(Unavailable, match="is moving"):
-            await Sessions(service.admin, service.authenticator, cells.settings).start_with_link("127.0.0.1", token)
+            await Sessions(service.admin, service.authenticator, cells.settings).start_with_link(
+                "127.0.0.1", token, write=True, read_payloads=True
+            )
     await cells.move()
     assert not execute(cells.target, "SELECT FROM console_sessions")
 

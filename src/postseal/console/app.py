@@ -228,14 +228,13 @@ class Console:
             _require_own_origin(request, self._service.settings.console_url)
             form = _decode(await request.read_body(FORM, MAX_SIGN_IN_BYTES))
             secret = form.get("secret", "").strip().rpartition("/sign-in#")[2]
+            rights = {"write": "read_only" not in form, "read_payloads": "payloads" in form}
             if secret.startswith(LINK_PREFIX):
-                cookie = await self._sessions.start_with_link(request.peer, secret)
+                cookie = await self._sessions.start_with_link(request.peer, secret, **rights)
             else:
                 request.caller = await self._service.authenticator.identify(request.peer, secret, SIGN_IN_ADVICE)
                 request.set_tenant(request.caller.tenant)
-                cookie = await self._sessions.start_with_credential(
-                    request.caller, secret, write="read_only" not in form, read_payloads="payloads" in form
-                )
+                cookie = await self._sessions.start_with_credential(request.caller, secret, **rights)
         except (Refused, Unavailable) as error:
             may_reopen_link = LINK_PREFIX in form.get("secret", "") and isinstance(error, Unavailable | RateLimited)
             # With `submitted`, the checkboxes keep their state.
@@ -265,11 +264,10 @@ def _require_own_origin(request: Request, console_url: str | None) -> None:
     """Without TLS, only a loopback host is trusted. Any site can point its own name at this address (DNS rebinding)."""
     headers = Headers(scope=request.scope)
     host, origin = headers.get("host", ""), headers.get("origin", "")
-    if origin in (f"https://{host}", console_url and console_url.lower().removesuffix(":443")):  # As browsers write it.
-        return
-    if origin != f"http://{host}":
+    configured = console_url and console_url.lower().removesuffix(":443")  # As browsers write it.
+    if origin not in (f"https://{host}", f"http://{host}", configured):
         raise Refused(Reason.ROLE_FORBIDDEN, "the form came from another site: behind a proxy, set `console_url`")
-    if not LOOPBACK_HOST.fullmatch(host):
+    if origin.startswith("http://") and not LOOPBACK_HOST.fullmatch(origin.removeprefix("http://")):
         raise Refused(Reason.ROLE_FORBIDDEN, "the console needs HTTPS at this address: use a TLS proxy or a tunnel")
 
 

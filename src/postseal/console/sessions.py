@@ -49,6 +49,12 @@ class Grant(Struct, frozen=True):
         tenant, projects = self.tenant or UNKNOWN_TENANT, frozenset(self.projects or ())
         return Caller(tenant, self.account, None, Role.OPERATOR, self.credential_id, projects)
 
+    def limited(self, *, write: bool, read_payloads: bool) -> Grant:
+        """Return a copy that lacks each right whose argument is false."""
+        return structs.replace(
+            self, may_write=self.may_write and write, may_read_payloads=self.may_read_payloads and read_payloads
+        )
+
 
 INSERT: LiteralString = """
 WITH expired AS (
@@ -109,9 +115,10 @@ class Sessions:
             raise Refused(Reason.UNAUTHENTICATED, LINK_ENDED if is_link else "the session has ended: sign in again")
         return Grant(*row[1:])
 
-    async def start_with_link(self, peer: str, token: str) -> str:
-        """Use up a link and return the new session's cookie."""
-        cookie, grant = secrets.token_urlsafe(32), await self._look_up(peer, token, is_link=True)
+    async def start_with_link(self, peer: str, token: str, *, write: bool, read_payloads: bool) -> str:
+        """Use up a link and return the new session's cookie. The session has at most the link's rights."""
+        cookie, link = secrets.token_urlsafe(32), await self._look_up(peer, token, is_link=True)
+        grant = link.limited(write=write, read_payloads=read_payloads)
 
         async def use_link(connection: Connection) -> None:
             if not (await connection.execute(DELETE, [_hash(token)])).rowcount:
@@ -144,11 +151,7 @@ class Sessions:
                 credential_id=caller.credential_id,
                 has_all_projects=caller.projects.issuperset(grant.projects or ()),
             )
-        return structs.replace(
-            grant,
-            may_write=grant.may_write and not self._settings.console_read_only,
-            may_read_payloads=grant.may_read_payloads and self._settings.console_payloads,
-        )
+        return grant.limited(write=not self._settings.console_read_only, read_payloads=self._settings.console_payloads)
 
     async def end(self, cookie: str) -> None:
         """Delete a session."""

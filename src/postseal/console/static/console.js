@@ -247,9 +247,9 @@ async function prepareSignIn() {
     $("#with-link").hidden = false;
     $("button[type=submit]").focus();
   } else if (fragment.startsWith("/")) {
-    // A bookmark of 127.0.0.1 arrives here without the cookie, even if the session is valid.
+    // A bookmark of 127.0.0.1 or a link from another site arrives here without the cookie, even with a valid session.
     history.replaceState(null, "", location.pathname);
-    const hasSession = $("[data-private-host]") && (await fetch("/-/-/projects", { redirect: "manual" })).ok;
+    const hasSession = (await fetch("/-/-/projects", { redirect: "manual" })).ok;
     if (hasSession) location.replace(location.origin + fragment);
   }
 }
