@@ -17,14 +17,14 @@ class Authority:
         """Its certificate."""
         return self.folder / "ca.pem"
 
-    def serving(self, name: str, days: int = 2) -> ssl.SSLContext:
+    def serving(self, name: str, days: int = 2, more_extensions: str = "") -> ssl.SSLContext:
         """Set up TLS for a server with the alternative name `name` (DNS:… or IP:…)."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         stem = self.folder / name.replace(":", "-")[:100]
         request = ["req", "-new", "-subj", "/CN=test", "-keyout", f"{stem}.key", "-out", f"{stem}.csr", *NEW_KEY]
         openssl(*request)
         extensions = Path(f"{stem}.ext")
-        extensions.write_text(f"subjectAltName={name}\n")
+        extensions.write_text(f"subjectAltName={name}\n{more_extensions}\n")
         openssl(
             "x509", "-req", "-in", f"{stem}.csr", "-CA", str(self.file), "-CAkey", str(self.folder / "ca.key"),
             "-CAcreateserial", "-days", str(days), "-extfile", str(extensions), "-out", f"{stem}.pem",

@@ -137,6 +137,17 @@ async def test_ca_file_adds_to_the_system_authorities(
         assert await push(url, ca_file=other.file) == DELIVERED
 
 
+async def test_an_authority_with_a_new_key_costs_no_attempts(authority: Authority, tmp_path: Path):
+    """Without a key identifier, OpenSSL tries only the first authority that has the issuer's name."""
+    former = make_authority(tmp_path)
+    serving = authority.serving("DNS:a.example", more_extensions="authorityKeyIdentifier=none")
+    async with receiving(NO_CONTENT, tls=serving) as receiver:
+        url = f"https://a.example:{receiver.port}/"
+        result = await push(url, ca_file=former.file)
+        assert (result.ours, "first in ca_file" in str(result.advice)) == (True, True)
+        assert await push(url, ca_file=authority.file) == DELIVERED
+
+
 async def test_server_without_tls():
     async with receiving(response(400), close_after(), hang, parse=False) as receiver:
         url = f"https://127.0.0.1:{receiver.port}/"

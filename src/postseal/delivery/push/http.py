@@ -66,7 +66,7 @@ _LIMIT_PARAMETER = re.compile(r"; *([rt])=([0-9]+)")  # draft-ietf-httpapi-ratel
 _LIMIT_MEMBER = re.compile(r"(?:^|,) *(remaining|reset)=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-07
 _LIMIT_PREFIXES = ("x-rate-limit-", "x-ratelimit-", "ratelimit-")  # A later one takes precedence.
 _MIN_UNIX_TIME_S = 1e9
-_NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR codes
+_BAD_SIGNATURE, _NOT_VALID_YET = 7, 9  # OpenSSL's X509_V_ERR codes
 _UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
 _4XX_WITH_WAIT = {403, 413, 420, 429}  # Some APIs use 420 in place of 429.
 _CODE_BY_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
@@ -437,7 +437,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             return AttemptResult(Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT)
         case ssl.SSLError():
             # This machine's clock may be behind, its `ca_file` wrong, or its processor slow.
-            is_in_doubt = getattr(error, "verify_code", None) in (_NOT_VALID_YET, *_UNKNOWN_AUTHORITY)
+            is_in_doubt = getattr(error, "verify_code", None) in (_BAD_SIGNATURE, _NOT_VALID_YET, *_UNKNOWN_AUTHORITY)
             is_ours = is_in_doubt or isinstance(error, tls.TooCostly)
             advice = _explain_tls_error(error, is_connected=connected)
             return AttemptResult(Code.TLS_FAILED, ours=is_ours and not sent, advice=advice)
@@ -455,6 +455,11 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
 
 def _explain_tls_error(error: ssl.SSLError, *, is_connected: bool) -> str | None:
     match error:  # The numbers are OpenSSL's X509_V_ERR codes.
+        case ssl.SSLCertVerificationError(verify_code=7):
+            return (
+                "The certificate's signature does not match the authority of that name. "
+                "If the authority has a new key, put its new certificate first in ca_file and restart postseal."
+            )
         case ssl.SSLCertVerificationError(verify_code=9):
             return "The certificate is not valid yet. Check the clock of this machine."
         case ssl.SSLCertVerificationError(verify_code=10):

@@ -350,6 +350,7 @@ def create_context(ca_file: Path | None) -> ssl.SSLContext:
         if ca_file is not None:
             context.load_verify_locations(ca_file)
     except OSError as error:
-        cause = "it contains no certificates" if isinstance(error, ssl.SSLError) else error.strerror
+        damaged = "it is empty, damaged or not PEM. Each certificate needs a BEGIN line and an END line of its own"
+        cause = damaged if isinstance(error, ssl.SSLError) else error.strerror
         raise StartupError(f"cannot use the ca_file {ca_file}: {cause}") from None
     return context
