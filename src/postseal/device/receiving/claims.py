@@ -78,7 +78,8 @@ SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has
 FIRST_SHORT_POLLS_S: Final = 15.0  # The same after a single incident, which may have been a failover.
 DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
 DELAY_ADVICE: Final = (
-    "If this persists, raise the gateway's limits for requests and connections per address, and its read timeout."
+    "If this persists while the service is up, raise the gateway's limits for requests and connections per address, "
+    "and its read timeout."
 )
 
 
