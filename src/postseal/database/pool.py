@@ -84,7 +84,9 @@ SHARE_USED = "the tenant is using its full share of the service: send fewer requ
 STALLED = "the requests before this one do not finish: check the database's load and locks"
 TIMEOUTS = {
     psycopg.errors.LockNotAvailable.sqlstate: "a statement timed out waiting for a lock: find its holder in pg_locks",
-    psycopg.errors.QueryCanceled.sqlstate: "a statement timed out: check the database's load, and run ANALYZE",
+    psycopg.errors.QueryCanceled.sqlstate: (
+        "a statement timed out: check the database's load and its `statement_timeout`, and run ANALYZE"
+    ),
     psycopg.errors.DeadlockDetected.sqlstate: "a statement was in a deadlock: PostgreSQL's log names the other session",
 }
 """What the log says instead of BUSY, by SQLSTATE."""
