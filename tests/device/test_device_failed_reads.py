@@ -16,7 +16,7 @@ from postseal.device import Device, HomeUnusable, OutboxFull, Unreachable, enrol
 from postseal.device import keys as keys_module
 from postseal.device.keys import KeyStore
 from postseal.device.receiving import receive, results
-from postseal.device.storage.files import end_wait, measure_wait_s, read_file
+from postseal.device.storage.files import end_wait, file_error, measure_wait_s, read_file
 from postseal.device.storage.home import Home
 from postseal.device.storage.locks import FileLock
 from postseal.device.storage.store import Store
@@ -224,6 +224,11 @@ def test_unreadable_attempts_are_not_replaced(tmp_path: Path, monkeypatch: pytes
         with pytest.raises(HomeUnusable, match="attempts cannot be read"):
             enrolment._key_for_code(home, keys, "code")
     assert enrolment._key_for_code(home, keys, "code") is key
+
+
+def test_a_lack_of_inodes_is_named_although_the_failure_frees_some():
+    """Closing the database deletes two files before the error is explained."""
+    assert "df -i" in file_error(Path("/"), "used", OSError(errno.ENOSPC, "No space left on device")).advice
 
 
 def test_an_unreadable_key_of_an_interrupted_rotation_is_kept(

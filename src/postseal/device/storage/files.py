@@ -28,7 +28,7 @@ INODE_ADVICE: Final = "Delete files on this disk: see `df -i`."
 SPACE_RESERVED: Final = "space_reserved"  # The code of an OutboxFull that keeps space for a repair or other projects.
 SPACE_ADVICE: Final = (
     "Free some space, or stop the application and move the device's home to a larger disk."
-    " If `df` shows free space, raise the quota or `ulimit -f`."
+    " If `df` shows free space, check `df -i`, the quota and `ulimit -f`."
 )
 DISK_ADVICE: Final = {
     **dict.fromkeys(NO_SPACE, SPACE_ADVICE),
