@@ -75,16 +75,16 @@ async def test_a_statement_is_stopped_before_it_fills_the_disk(disk: Path | None
             await verify(access)
 
 
-def test_a_bulk_change_on_the_server_is_refused_below_the_floor(disk: Path | None):
+def test_below_the_floor_devices_are_retired_but_keep_their_queues(disk: Path | None):
     if disk is None:
         return
     with open_home(disk / "home") as access:
-        device = enrol(access)
+        names = [enrol(access, name).name for name in ("d1", "d2")]
         fill(disk, leave_mib=24)
-        command = [Path(sys.executable).with_name("postseal"), "device", "retire", "acme", device.name]
+        command = [Path(sys.executable).with_name("postseal"), "device", "retire", "acme", *names]
         command += ["--data-dir", disk / "home"]
         ran = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_LIMIT_S, check=False)
-    assert (ran.returncode, "almost full" in ran.stderr) == (1, True), ran.stderr
+    assert (ran.stdout.count("retired"), ran.stderr.count("almost full")) == (2, 2), ran.stderr
 
 
 async def test_a_tenant_is_deleted_although_its_wal_exceeds_the_free_space(

@@ -146,10 +146,10 @@ def test_only_reasons_bring_free_text_into_the_audit_log() -> None:
     assert unchecked == {"login", "url", "envelope", "kind", "public_key"}
 
 
-@pytest.mark.parametrize(("projects", "free_bytes"), [(None, 33), (["apollo"], 161)], ids=["local", "over HTTP"])
+@pytest.mark.parametrize(("is_in_service", "free_bytes"), [(False, 33), (True, 161)])
 @pytest.mark.parametrize("uses_transact", [True, False])
 async def test_a_bulk_change_stops_before_it_fills_the_disk(
-    database: Database, access: Access, projects: list[str] | None, free_bytes: int, uses_transact: bool
+    database: Database, access: Access, is_in_service: bool, free_bytes: int, uses_transact: bool
 ) -> None:
     """Regression: a redrive filled the embedded database's disk, and PostgreSQL could not start again."""
     enrol(access)
@@ -162,8 +162,9 @@ async def test_a_bulk_change_stops_before_it_fills_the_disk(
             done.append(None)
 
     gate = WriteGate(Mock(floor_bytes=32, reserve_bytes=128, measure=lambda: free_bytes - len(done)))
+    operator = Operator(database, Settings(), "ada", "acme", gate=gate, access=access if is_in_service else None)
     with pytest.raises(WritesRefused, match="partly done"):
-        await change_all(Operator(database, Settings(), "ada", "acme", projects, gate=gate), Query())
+        await change_all(operator, Query())
     assert len(done) == 2
 
 
@@ -173,8 +174,10 @@ async def test_a_thief_can_be_locked_out_on_an_almost_full_disk(database: Databa
     operator.gate = WriteGate(Mock(floor_bytes=32, measure=lambda: 0))
     await revoke_credentials(operator, CredentialFilter(device="d1"))
     await withdraw_all_invitations(operator, Request())
-    with pytest.raises(WritesRefused, match="partly done"):  # Its queue is left for later.
+    for _ in range(2):  # An error would keep a command from retiring its other devices.
+        operator.warnings.clear()
         await retire_device(operator, DeviceName("d1"))
+        assert "repeat" in operator.warnings.pop()
     with as_owner(access) as owner:
         assert scalar(owner, "SELECT retired_at IS NOT NULL FROM devices")
         assert scalar(owner, "SELECT bool_and(revoked_at IS NOT NULL) FROM credentials")

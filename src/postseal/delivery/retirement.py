@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from postseal.delivery import pending
 from postseal.delivery.intents import IntentFilter, cancel_all_intents
-from postseal.errors import AdminError, Reason
+from postseal.errors import AdminError, Reason, WritesRefused
 from postseal.registry import feed
 from postseal.registry.devices import DeviceName, lock_with_streams
 from postseal.registry.operation import Operator, operation
@@ -17,6 +17,10 @@ MAX_GAPS: Final = 2_500  # per transaction, unless one stream has more
 ROLLBACK_WARNING: Final = (
     f"{RECENT_ROLLBACK}, and a retired device cannot resend them. To recover them, run "
     "`postseal device sync` on the device, then enrol it under a new name if events stay pending"
+)
+QUEUE_WARNING: Final = (
+    "device {} may still have queued commands, because the database's disk is almost full: "
+    "free some space, then repeat this command to cancel them"
 )
 
 # The inner ORDER BY sorts the stream ids, so the destinations are locked in that order.
@@ -83,21 +87,16 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     while (retired := await operator.transact(_retire, request)) is None:
         pass
     has_changed, destinations = retired
-    operator.stops_on_full_disk = True  # The device is locked out now, and the rest is bulk work.
-    # Nothing enters a retired device's queue. A long queue must not delay the retirement, so it has its own batches.
-    for destination in destinations:
-        after = 0
-        while after := await operator.transact(_cancel_batch, request, destination, after):
-            has_changed = True
-    projects = [destination.project for destination in destinations]
-    for project in await operator.transact(Operator.fetch, str, FIND_WAITING_INTENTS, request, projects=projects):
-        await cancel_all_intents(operator, IntentFilter(project, request.device))
-        has_changed = True
     # A repeat warns too, because the call that retired the device may have failed after its first commit.
     has_rolled_back = await operator.transact(Operator.execute, FIND_RECENT_ROLLBACK)
-    if not has_changed:
-        advice = ROLLBACK_WARNING if has_rolled_back else "nothing is left to do"
-        raise AdminError(Reason.CONFLICT, f"device {request.device!r} is retired already: {advice}")
+    try:
+        has_changed |= await _cancel_queue(operator, request, destinations)
+    except WritesRefused:  # An error would keep a command from locking out its other devices.
+        operator.warnings.add(QUEUE_WARNING.format(request.device))
+    else:
+        if not has_changed:
+            advice = ROLLBACK_WARNING if has_rolled_back else "nothing is left to do"
+            raise AdminError(Reason.CONFLICT, f"device {request.device!r} is retired already: {advice}")
     if has_rolled_back:
         operator.warnings.add(ROLLBACK_WARNING)
 
@@ -136,6 +135,23 @@ async def _release_events(operator: Operator, streams: list[Stream]) -> None:
     waiting = [each for stream in streams for each in stream.feed_ranges(stream.cursor.highest)]
     await operator.lock_credential()
     await feed.append(operator.connection, waiting)
+
+
+async def _cancel_queue(operator: Operator, request: DeviceName, destinations: list[_Destination]) -> bool:
+    """Cancel a retired device's commands and intents, and return whether it had any. Raises WritesRefused.
+
+    A long queue must not delay the retirement, so it has its own batches. Nothing enters the queue in the meantime.
+    """
+    operator.stops_on_full_disk, has_cancelled = True, False
+    for destination in destinations:
+        after = 0
+        while after := await operator.transact(_cancel_batch, request, destination, after):
+            has_cancelled = True
+    projects = [destination.project for destination in destinations]
+    for project in await operator.transact(Operator.fetch, str, FIND_WAITING_INTENTS, request, projects=projects):
+        await cancel_all_intents(operator, IntentFilter(project, request.device))
+        has_cancelled = True
+    return has_cancelled
 
 
 async def _cancel_batch(operator: Operator, request: DeviceName, destination: _Destination, after: int) -> int | None:
