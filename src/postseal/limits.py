@@ -24,7 +24,8 @@ from msgspec import Struct
 from postseal.errors import Unavailable
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
-IPV4_MAPPED = bytes(10) + b"\xff\xff"
+IPV4_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8))
+"""::ffff:0:0/96, and a translator's 64:ff9b::/96 (RFC 6052). The last four bytes are an IPv4 address."""
 
 MAX_KEYS = 100_000
 """Buckets per limiter. Evicting the least recently used bucket grants its key one extra burst."""
@@ -401,8 +402,8 @@ def peer_key(address: str) -> str:
         packed = socket.inet_pton(socket.AF_INET6, address.partition("%")[0])
     except OSError, ValueError:
         return address
-    if packed.startswith(IPV4_MAPPED):
-        return socket.inet_ntoa(packed.removeprefix(IPV4_MAPPED))
+    if packed.startswith(IPV4_PREFIXES):
+        return socket.inet_ntoa(packed[-4:])
     return f"{socket.inet_ntop(socket.AF_INET6, packed[:8] + bytes(8))}/64"
 
 

@@ -28,7 +28,7 @@ from postseal.delivery import broadcasts
 from postseal.device.report import REPORT_INTERVAL_S
 from postseal.errors import Reason, Unavailable
 from postseal.http.routing import ApiRequest
-from postseal.limits import Rate, RateLimiter
+from postseal.limits import Rate, RateLimiter, peer_key
 from postseal.registry import authentication
 from postseal.registry.authentication import Authenticator, Caller, Role
 from postseal.registry.kind_schemas import infer_schema
@@ -232,6 +232,23 @@ def test_signed_requests_prolong_the_proof_of_an_address() -> None:
     for now_s[0] in (200, 400, 600):
         authenticator.on_valid_signature(caller, "203.0.113.1", is_new=False)
     assert authenticator._choose_limit_set("acme/d1", "203.0.113.1") == caller.limit_set
+
+
+def test_expired_proofs_do_not_displace_an_address_in_use() -> None:
+    caller, now_s = Caller("acme", "account", "d1", Role.DEVICE, "id", frozenset()), [0.0]
+    authenticator = Authenticator(Mock(), Rate(1, 1), lambda: now_s[0])
+    authenticator.on_valid_signature(caller, "203.0.113.1", is_new=True)
+    for number in range(authentication.PROVEN_PEERS):
+        for _ in range(2):
+            now_s[0] += 200
+            authenticator.on_valid_signature(caller, "203.0.113.1", is_new=False)
+        authenticator.on_valid_signature(caller, f"192.0.2.{number}", is_new=True)
+    assert authenticator._choose_limit_set("acme/d1", "203.0.113.1") == caller.limit_set
+
+
+@pytest.mark.parametrize("prefix", ["::ffff:", "64:ff9b::"])
+def test_ipv4_peers_behind_an_ipv6_prefix_have_separate_limits(prefix: str) -> None:
+    assert peer_key(f"{prefix}203.0.113.1") == "203.0.113.1"
 
 
 def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:

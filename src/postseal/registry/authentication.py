@@ -186,7 +186,7 @@ class RateLimited(Refused):
 
 
 class _Proofs(NamedTuple):
-    """A device's proven peers, latest first, each with the time of its proof. They share one limit set."""
+    """A device's proven peers, latest first, each with the time of its last signed request. They share a limit set."""
 
     limit_set: int = -1
     peers: tuple[tuple[str, float], ...] = ()
@@ -324,7 +324,8 @@ class Authenticator:
         *reservable, shared = _other_limit_sets(proofs.limit_set)
         is_proven = proofs.includes(network, now_s := self._clock())
         if is_new and (is_proven or parse_address(peer)):
-            peers = (network, now_s), *(each for each in proofs.peers if each[0] != network)
+            others = (each for each in proofs.peers if each[0] != network and now_s - each[1] < PROVEN_S)
+            peers = (network, now_s), *others
             limit_set = proofs.limit_set if proofs.peers else caller.limit_set
             self._proven.put(device, _Proofs(limit_set, peers[:PROVEN_PEERS]))
             self._reserved.discard((device, caller.limit_set))
