@@ -378,7 +378,7 @@ def test_a_large_argument_does_not_delay_the_start(monkeypatch: pytest.MonkeyPat
 DATABASE_ERRORS = [
     ("RAISE insufficient_privilege", "refused: insufficient_privilege. Use the login that owns the database"),
     ("RAISE lock_not_available", "refused: lock_not_available. Another session holds the lock"),
-    ("RAISE query_canceled", "refused: query_canceled. Check the database's load and its `statement_timeout`"),
+    ("RAISE query_canceled", "refused: query_canceled. Check the database's load, then try again"),
     ("RAISE deadlock_detected", "refused: deadlock_detected. Try again"),
     ("RAISE disk_full", "refused: disk_full. The database's disk is full. Free some space"),
     ("RAISE io_error", "refused: io_error. See PostgreSQL's log"),

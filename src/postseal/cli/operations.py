@@ -610,7 +610,7 @@ class RemoteService:
     def send(self, method: str, path: str, result_type: Any, if_refused: str = "", **arguments: Any) -> Any:
         """Send one request with the arguments of `Transport.call`. Raises AdminError and RemoteUnavailable.
 
-        `if_refused` replaces `if_unknown` if the tenant is fenced or the service refuses writes.
+        `if_refused` is the advice to add if the tenant is fenced or the service refuses writes.
         """
         arguments["query"] = arguments.get("query", {}) | self._query
         try:

@@ -50,7 +50,7 @@ class Grant(Struct, frozen=True):
         return Caller(tenant, self.account, None, Role.OPERATOR, self.credential_id, projects)
 
     def limited(self, *, write: bool, read_payloads: bool) -> Grant:
-        """Return a copy that lacks each right whose argument is false."""
+        """Return a copy with at most these rights."""
         return structs.replace(
             self, may_write=self.may_write and write, may_read_payloads=self.may_read_payloads and read_payloads
         )

@@ -138,7 +138,10 @@ GROUP BY project ORDER BY project
     show="retry commands: {sent} sent, {refused} refused. Each device runs its command after its earlier commands",
 )
 async def retry_all_rejected_events(operator: Operator, request: AllEventsToRetry) -> RetryCommands:
-    """Tell every device that has reported rejected events to queue them again. Each call sends new commands."""
+    """Tell every device that has reported rejected events to queue them again.
+
+    Each call sends new commands. A repeat is safe, because a command queues only events that are still rejected.
+    """
     outbox, total = operator_outbox(operator), RetryCommands(0, 0)
     for holders in await operator.transact(Operator.fetch, _Holders, FIND_HOLDERS, request):
         waiting = deque(holders.devices)
