@@ -29,6 +29,7 @@ from structlog.testing import capture_logs
 
 import fleet
 from brokers import Broker
+from ports import free_port
 from postseal import broker as connections
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
@@ -321,6 +322,45 @@ async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker,
             await attacker.publish(ACME, b"x", reply=purge)
             await stored.next_msg(WAIT_LIMIT_S)
     assert requests.pending_msgs == 0
+
+
+@pytest.mark.system
+async def test_the_envelope_stream_returns_to_one_replica(tmp_path: Path):
+    """A replicated stream acknowledges duplicates despite `no_ack`, to a subject that the publisher chooses."""
+    ports = [free_port(), free_port()]
+    async with AsyncExitStack() as stack:
+        for port in ports:
+            (folder := tmp_path / str(port)).mkdir()
+            broker = stack.enter_context(closing(Broker(folder)))
+            cluster = {"name": "c", "listen": f"127.0.0.1:{port}", "routes": [f"nats://127.0.0.1:{n}" for n in ports]}
+            broker.config.write_text(f"server_name: n{port}\ncluster: {json.dumps(cluster)}{broker.config.read_text()}")
+            broker.start()
+        client = await stack.enter_async_context(await connections.connect(broker.url))
+        jetstream = client.jetstream(timeout=1)
+        async with asyncio.timeout(WAIT_LIMIT_S):
+            while True:  # The cluster needs time for its elections.
+                with suppress(Error):
+                    await jetstream.add_stream(name=inbound.STREAM, subjects=[inbound.SUBJECT], num_replicas=2)
+                    break
+                await asyncio.sleep(0.1)
+            while True:
+                with suppress(Error):
+                    await inbound.ensure_consumer(client)
+                    config = (await jetstream.stream_info(inbound.STREAM)).config
+                    break
+                await asyncio.sleep(0.1)
+    assert config.num_replicas == 1
+
+
+async def test_verdicts_above_the_brokers_limit_are_replaced_by_a_short_refusal(
+    plane: Plane, client: Client, key: ServiceKey, monkeypatch: pytest.MonkeyPatch
+):
+    """The service's connection keeps an old `max_payload` after a reload. The device waited 30 s for a reply."""
+    sensor = fleet.enrol(plane.access)
+    monkeypatch.setattr(Client, "max_payload", 2048)
+    with capture_logs() as logged:
+        assert await ask(client, key, sensor.token.reveal(), b"\n".join([b"{"] * 20)) == ["unavailable"]
+    assert "max_payload" in str(logged)
 
 
 @pytest.mark.parametrize("has_tenant", [True, False])

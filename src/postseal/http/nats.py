@@ -36,7 +36,7 @@ from postseal.logs import log_error
 from postseal.registry.authentication import Authenticator
 from postseal.tasks import wait_until_set, watching
 from postseal.wire.envelope import BATCH_PATH
-from postseal.wire.nats import SUBJECT, Exchange, Reply, ServiceKey
+from postseal.wire.nats import ENCRYPTION_BYTES, SUBJECT, Exchange, Reply, ServiceKey
 
 if TYPE_CHECKING:
     from nats.aio.client import Client
@@ -63,6 +63,7 @@ RETRY_S = 2.0
 CHECK_EVERY_S = 2.0
 SAFE_BROKER_VERSION = (2, 10, 25)
 """The oldest version that is known to survive a header without a value. Version 2.9.10 crashes."""
+REPLY_TOO_LARGE = "the verdicts exceed the broker's max_payload for the service: raise it, then restart the service"
 
 _log = structlog.get_logger("postseal.nats")
 
@@ -162,12 +163,12 @@ class NatsConsumer:
         except CryptoError, ValueError:
             await self._drop(message, Reason.REQUEST_INVALID)
             return
-        reply = await self._post(authorization, body)
+        reply = await self._post(authorization, body, client.max_payload - ENCRYPTION_BYTES)
         is_decided = HTTPStatus.SERVICE_UNAVAILABLE not in _read_statuses(reply.body)
         await client.publish(reply_subject, exchange.encrypt_reply(reply))
         await (message.ack() if is_decided else message.term())  # The device retries.
 
-    async def _post(self, authorization: bytes, body: bytes) -> Reply:
+    async def _post(self, authorization: bytes, body: bytes, max_reply_bytes: int) -> Reply:
         async def receive() -> Message:
             return {"type": "http.request", "body": body, "more_body": False}
 
@@ -175,6 +176,11 @@ class NatsConsumer:
         scope = {"method": "POST", "raw_path": BATCH_PATH.encode(), "headers": headers, "client": (PEER, 0)}
         request = Request(scope, receive, self._app.proxies, self._app.budget, None)
         response = await self._respond_within_share(request, max(len(authorization) + len(body), MIN_BATCH_BYTES))
+        if len(msgspec.json.encode(reply := self._make_reply(response))) > max_reply_bytes:
+            return self._make_reply(self._app.refuse(request, Unavailable(REPLY_TOO_LARGE, is_excess=True)))
+        return reply
+
+    def _make_reply(self, response: Response) -> Reply:
         fields = {name.decode(): value.decode() for name, value in response.headers}
         fields["date"] = formatdate(usegmt=True)
         return Reply(response.status, fields, response.body.decode(), self._key.instance)
@@ -234,11 +240,17 @@ async def ensure_consumer(client: Client) -> None:
 
     Without `no_ack`, the broker would acknowledge to a subject that the publisher chooses, ignoring permissions.
     The publisher could choose a subject of the JetStream API, for example to purge a tenant's deliveries.
+    A stream with several replicas acknowledges duplicates even with `no_ack`, as of nats-server 2.15.
     """
     from nats.js import api, errors  # noqa: PLC0415 - the library is optional
 
     jetstream = client.jetstream()
-    required: dict[str, Any] = {"subjects": [f"{SUBJECT}.*"], "no_ack": True, "duplicate_window": DUPLICATE_WINDOW_S}
+    required: dict[str, Any] = {
+        "subjects": [f"{SUBJECT}.*"],
+        "no_ack": True,
+        "num_replicas": 1,
+        "duplicate_window": DUPLICATE_WINDOW_S,
+    }
     try:
         config = (await jetstream.stream_info(STREAM)).config
         if config.evolve(**required) != config:

@@ -16,6 +16,7 @@ KEY_PATH = "/v1/device/nats-key"
 SUBJECT = "postseal.envelopes"
 TENANT_SUBJECT = re.compile(r"^postseal\.envelopes\.([a-z0-9_~-]{1,63})\Z")
 KEY_BYTES = 32
+ENCRYPTION_BYTES = Aead.NONCE_SIZE + Aead.MACBYTES
 CONTEXT = b"postseal-nats-v1"
 
 
