@@ -97,6 +97,24 @@ async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkey
         assert connection.prepare_threshold is None
 
 
+async def test_a_pooler_that_returns_to_a_superseded_primary_loses_its_connections(
+    shared_access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """A pooler changes its server without closing its clients' connections."""
+    pooled, conninfo = session.SET_UP.replace("pg_backend_pid()", "0"), shared_access.of(Part.DELIVERY)
+    monkeypatch.setattr(session.Session, "_newest_timelines", {})
+    monkeypatch.setattr(session, "COMPARE_EVERY_S", 0.01)
+    monkeypatch.setattr(session, "SET_UP", pooled.replace("pg_walfile_name(pg_current_wal_lsn())", "'000000FF'"))
+    following = asyncio.create_task(session.Session.follow_promotions(conninfo))
+    try:
+        async with await connect(conninfo, prepare=False) as connection:
+            monkeypatch.setattr(session, "SET_UP", pooled)
+            await until_async(lambda: transaction.is_discarded(connection))
+    finally:
+        following.cancel()
+        await asyncio.wait([following])
+
+
 async def read_in(flow: str, connection: Connection, read: Call) -> list[tuple[Any, ...]]:
     """Return the rows of `read` in one of the three kinds of transaction."""
     if flow == "transaction":

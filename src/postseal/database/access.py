@@ -290,7 +290,8 @@ def limiting_wait(connection: psycopg.Connection, *, has_deadline: bool = True) 
         if cut.is_set():
             exit_if_signalled()
             raise StartupError(
-                f"the database did not answer within {DATABASE_DEADLINE_S:g} s: check pg_locks and the network"
+                f"the database did not answer within {DATABASE_DEADLINE_S:g} s: "
+                "check pg_locks, the network and any pooler"
             )
 
 

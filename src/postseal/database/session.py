@@ -94,6 +94,7 @@ CONNECT_ADVICE: Final = {
     "closed the connection unexpectedly": "Check that PostgreSQL is running and reachable, and see its log",
     "failed to resolve host": "Check the host in `database_url`, and this machine's DNS",
     STATEMENT_MODE: "Set PgBouncer's pool_mode to transaction",
+    "server_login_retry": "PgBouncer cannot log in to PostgreSQL. Check that PostgreSQL is running, and see both logs",
     "bouncer config error": "See PgBouncer's log, and check its `auth_query` and `auth_user`",
     "permission denied for database": "Grant CONNECT on the database to the owner and to each role in the roles file",
     "is a standby": "Check that `database_url` includes the primary",
@@ -290,6 +291,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     _login: str
     _cluster: Cluster = Cluster()  # On a standby, `_cluster` and `_timeline` keep their defaults.
     _timeline: int = 0
+    _is_pooled: bool = False
     _server_started: object = None  # The same for all addresses of one server.
     last_failures: ClassVar = dict[str, str]()
     """By connection string, the cause if the latest attempt to connect failed or is slow. Each login has its own."""
@@ -374,7 +376,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
 
     @classmethod
     async def follow_promotions(cls, conninfo: str) -> None:
-        """Watch each unused address for a promotion, until cancelled. Sessions miss it if the old primary still runs.
+        """Watch for promotions until cancelled. Sessions miss a promotion if the old primary still runs.
 
         Of all callers with the same hosts and event loop, only one works at a time.
         """
@@ -388,10 +390,10 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             while True:
                 await asyncio.sleep(COMPARE_EVERY_S)
                 with logging_errors("task_failed", task="promotions"):
-                    unused = await cls._find_unused(hosts)
-                    for endpoint in watchers.keys() - unused:
+                    wanted = await cls._choose_watched(hosts)
+                    for endpoint in watchers.keys() - wanted:
                         watchers.pop(endpoint).cancel()
-                    for endpoint in unused - watchers.keys():
+                    for endpoint in wanted - watchers.keys():
                         watchers[endpoint] = asyncio.create_task(cls._watch(endpoint, conninfo))
         finally:
             cls._followed.remove(key)
@@ -400,8 +402,11 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             await asyncio.gather(*watchers.values(), return_exceptions=True)
 
     @classmethod
-    async def _find_unused(cls, hosts: frozenset[Endpoint]) -> set[Endpoint]:
-        """Return the hosts' addresses that no session uses, unless there is only one address in all."""
+    async def _choose_watched(cls, hosts: frozenset[Endpoint]) -> set[Endpoint]:
+        """Return the hosts' addresses that no session uses, unless there is only one address in all.
+
+        Add the poolers in use, because a pooler can change its server while its sessions stay open.
+        """
         endpoints = set[Endpoint]()
 
         async def look_up(host: Endpoint) -> None:
@@ -410,8 +415,10 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                     endpoints.update(await _resolve(host, max_stale_s=math.inf))
 
         await asyncio.gather(*map(look_up, hosts))
-        used = {each._endpoint for each in cls._open_sessions() if each._cluster.listed == hosts}  # noqa: SLF001
-        return endpoints - used if len(endpoints | used) > 1 else set()
+        sessions = [each for each in cls._open_sessions() if each._cluster.listed == hosts]  # noqa: SLF001
+        used = {each._endpoint for each in sessions}  # noqa: SLF001
+        poolers = {each._endpoint for each in sessions if each._is_pooled}  # noqa: SLF001
+        return poolers | (endpoints - used if len(endpoints | used) > 1 else set())
 
     @classmethod
     async def _watch(cls, endpoint: Endpoint, conninfo: str) -> None:
@@ -428,6 +435,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                             except psycopg.OperationalError:  # A standby is refused until its promotion.
                                 if connection.closed:
                                     raise
+                                if connection.is_superseded:
+                                    cls._discard_sessions(endpoint)
                             else:
                                 await connection._report_second_primary(conninfo, compared)  # noqa: SLF001
                             cause = None
@@ -439,6 +448,12 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                         place = {"host": host or address, "address": address, "port": port}
                         _log.warning("database_host_unusable", **place, why=cause, advice=UNUSABLE_ADVICE)
             await asyncio.sleep(RETRY_WATCH_S)
+
+    @classmethod
+    def _discard_sessions(cls, endpoint: Endpoint) -> None:
+        for each in cls._open_sessions():
+            if each._endpoint == endpoint:  # noqa: SLF001 - the same class
+                discard(each)
 
     async def _report_second_primary(self, conninfo: str, compared: set[tuple[Endpoint, object]]) -> None:
         """Log an error if our sessions use a different primary on the same timeline. Each pair is compared once."""
@@ -477,7 +492,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         if set_up.pid == self.info.backend_pid:
             await self.execute(KEEP_CATALOG_PATH, prepare=False)
         else:  # A pooler reports a made-up backend pid, because the real one changes.
-            self.prepare_threshold = None
+            self.prepare_threshold, self._is_pooled = None, True
         return set_up
 
     async def _set_up(self, conninfo: str) -> None:
