@@ -148,6 +148,13 @@ def test_dry_run_names_an_unfinished_move(on_database: Cli, access: Access, devi
 
 
 @pytest.mark.usefixtures("device")
+def test_a_sweep_names_a_paused_tenant(on_database: Cli, access: Access) -> None:
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO fences VALUES ('acme', 'leaving', gen_random_uuid(), 1)")
+    assert "'acme' was skipped" in on_database("sweep", "--once").err
+
+
+@pytest.mark.usefixtures("device")
 def test_sweep_and_archive_explain_the_grace_period(on_database: Cli, access: Access, tmp_path: Path) -> None:
     with as_owner(access) as owner:
         owner.execute("INSERT INTO timelines (timeline, server) VALUES (2, 'the old primary')")

@@ -182,6 +182,16 @@ def test_an_application_cannot_forge_an_unfinished_restore(
     assert "drop it first" in on_database("restore", "--from", tmp_path / "backup").why
 
 
+@pytest.mark.parametrize("options", [["--plan"], []])
+def test_migrate_warns_of_an_unfinished_restore(on_database: Cli, access: Access, options: list[str]):
+    with as_owner(access) as owner:
+        owner.execute(f"CREATE SCHEMA {migrations.RESTORE_MARKER}")
+        try:
+            assert "has not finished" in on_database("migrate", *options).err
+        finally:
+            owner.execute(f"DROP SCHEMA {migrations.RESTORE_MARKER}")
+
+
 def test_a_refused_restore_leaves_no_marker(
     on_database: Cli, access: Access, empty: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

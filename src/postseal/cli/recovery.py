@@ -30,7 +30,13 @@ from postseal.cli.output import (
 from postseal.cli.parsing import Between, Parameter, UsageError, flag, parse_folder, parse_location
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, limiting_wait
 from postseal.database.data_dir import Home, home_of, make_data_folder
-from postseal.database.migrate import pending, reset_role_settings, restore_grants
+from postseal.database.migrate import (
+    FIND_RESTORE_MARKER,
+    RESTORE_UNFINISHED,
+    pending,
+    reset_role_settings,
+    restore_grants,
+)
 from postseal.database.pool import Part
 from postseal.errors import StartupError, StorageError
 from postseal.private_files import exists
@@ -362,6 +368,7 @@ def migrate(
             is_embedded = access.disk is not None
             removed = reset_role_settings(connection, access.prefix, embedded=is_embedded) if new_passwords else []
             grants = restore_grants(connection, access.prefix)
+            _warn_of_unfinished_restore(connection)
         advanced = run_until_signal(advance_sequences(access, cell)) if advance_ids else []
         if cell is not None:
             run_until_signal(number_cell(access, cell))
@@ -407,6 +414,7 @@ def _print_plan(session: Session) -> None:
         connect_at_startup(access.owner) as connection,
         limiting_wait(connection),
     ):
+        _warn_of_unfinished_restore(connection)
         migrations = pending(connection, access.prefix)
         grants = 0 if migrations else restore_grants(connection, access.prefix, is_dry_run=True)
     if session.as_json:
@@ -418,6 +426,11 @@ def _print_plan(session: Session) -> None:
             echo(f"would apply {migration.name}{builds}")
     else:
         echo(f"would restore {grants} missing grants" if grants else UP_TO_DATE)
+
+
+def _warn_of_unfinished_restore(connection: psycopg.Connection) -> None:
+    if connection.execute(FIND_RESTORE_MARKER).rowcount:
+        say(f"warning: {RESTORE_UNFINISHED}")
 
 
 def _check_passwords(access: Access) -> None:

@@ -205,7 +205,11 @@ def sweep(session: Session, *, once: bool, dry_run: bool) -> None:
 
     async def run_once(access: Access) -> Counts:
         async with session.pool(access, Part.ADMIN) as admin:
-            await Operator(admin, settings, session.account).transact(Operator.audit, "sweep.start")
+            operator = Operator(admin, settings, session.account)
+            await operator.transact(Operator.audit, "sweep.start")
+            await operator.transact(Operator.find_fenced)
+        for warning in sorted(operator.warnings):
+            say(f"warning: {warning}")
         async with composed_sweep(settings, access) as sweeper:
             if not sys.stderr.isatty():
                 return await sweeper.once()
