@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import psycopg
 import pytest
@@ -100,14 +100,21 @@ async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkey
 async def test_a_pooler_that_returns_to_a_superseded_primary_loses_its_connections(
     shared_access: Access, monkeypatch: pytest.MonkeyPatch
 ):
-    """A pooler changes its server without closing its clients' connections."""
+    """A pooler changes its server without closing its clients' connections, usually during a pause."""
     pooled, conninfo = session.SET_UP.replace("pg_backend_pid()", "0"), shared_access.of(Part.DELIVERY)
     monkeypatch.setattr(session.Session, "_newest_timelines", {})
     monkeypatch.setattr(session, "COMPARE_EVERY_S", 0.01)
+    monkeypatch.setattr(session, "RETRY_WATCH_S", 3600)
+    monkeypatch.setattr(session, "first_line", on_failure := Mock(return_value="paused"))
     monkeypatch.setattr(session, "SET_UP", pooled.replace("pg_walfile_name(pg_current_wal_lsn())", "'000000FF'"))
     following = asyncio.create_task(session.Session.follow_promotions(conninfo))
     try:
         async with await connect(conninfo, prepare=False) as connection:
+            monkeypatch.setattr(session.Session, "_last_endpoint", ("another pooler", "", ""))
+            monkeypatch.setattr(session, "SET_UP", "SELECT pg_terminate_backend(pg_backend_pid())")
+            with capture_logs() as logged:
+                await until_async(lambda: on_failure.called)
+            assert "database_host_unusable" not in str(logged)
             monkeypatch.setattr(session, "SET_UP", pooled)
             await until_async(lambda: transaction.is_discarded(connection))
     finally:

@@ -403,9 +403,9 @@ class Session(psycopg.AsyncConnection[TupleRow]):
 
     @classmethod
     async def _choose_watched(cls, hosts: frozenset[Endpoint]) -> set[Endpoint]:
-        """Return the hosts' addresses that no session uses, unless there is only one address in all.
+        """Return the poolers in use, and the hosts' unused addresses unless there is only one address in all.
 
-        Add the poolers in use, because a pooler can change its server while its sessions stay open.
+        A pooler can change its server while its sessions stay open.
         """
         endpoints = set[Endpoint]()
 
@@ -435,8 +435,9 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                             except psycopg.OperationalError:  # A standby is refused until its promotion.
                                 if connection.closed:
                                     raise
-                                if connection.is_superseded:
-                                    cls._discard_sessions(endpoint)
+                                if connection.is_superseded:  # A pooler has led its sessions back to this server.
+                                    for each in cls._sessions_at(endpoint):
+                                        discard(each)
                             else:
                                 await connection._report_second_primary(conninfo, compared)  # noqa: SLF001
                             cause = None
@@ -444,16 +445,16 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                 except (psycopg.Error, OSError) as error:
                     previous, cause = cause, first_line(error)
                     # Do not warn about other addresses of the host in use. They are rarely standbys, and often closed.
-                    if cause != previous and (host, port) != cls._last_endpoint[:2]:
+                    is_in_use = (host, port) == cls._last_endpoint[:2] or cls._sessions_at(endpoint)
+                    if cause != previous and not is_in_use:
                         place = {"host": host or address, "address": address, "port": port}
                         _log.warning("database_host_unusable", **place, why=cause, advice=UNUSABLE_ADVICE)
-            await asyncio.sleep(RETRY_WATCH_S)
+            # A pooler's pause ends this connection, and the pooler may then resume with another server.
+            await asyncio.sleep(COMPARE_EVERY_S if cls._sessions_at(endpoint) else RETRY_WATCH_S)
 
     @classmethod
-    def _discard_sessions(cls, endpoint: Endpoint) -> None:
-        for each in cls._open_sessions():
-            if each._endpoint == endpoint:  # noqa: SLF001 - the same class
-                discard(each)
+    def _sessions_at(cls, endpoint: Endpoint) -> list[Session]:
+        return [each for each in cls._open_sessions() if each._endpoint == endpoint]  # noqa: SLF001
 
     async def _report_second_primary(self, conninfo: str, compared: set[tuple[Endpoint, object]]) -> None:
         """Log an error if our sessions use a different primary on the same timeline. Each pair is compared once."""
