@@ -273,7 +273,7 @@ def describe(error: Exception) -> str:
         (socket.gaierror, "the broker's name cannot be resolved: check nats_url and DNS"),
         (ssl.SSLError, "the TLS handshake failed: check the broker's TLS settings"),
         (errors.SecureConnWantedError, "the broker offers no TLS, but nats_url requires it: enable TLS in the broker"),
-        (TimeoutError, "the broker does not respond: check the network, the broker and the user's permissions"),
+        (TimeoutError, "the broker does not respond: check the network, the user's permissions and each broker node"),
         (APIError | errors.NoRespondersError, "JetStream is unavailable: check its state, space and configuration"),
         (errors.ConnectionClosedError | errors.StaleConnectionError, "the connection was lost: check the broker"),
         (errors.Error, "the server's response is unexpected: check the broker's log, and the port in nats_url"),

@@ -306,7 +306,9 @@ async def test_stream_keeps_no_message_ids_and_no_oversized_messages(client: Cli
     config = (await client.jetstream().stream_info(inbound.STREAM)).config
     assert (config.duplicate_window, config.max_msg_size) == (0.1, inbound.MAX_MESSAGE_BYTES)
     await client.jetstream().update_stream(config, duplicate_window=120)
-    await inbound.ensure_consumer(client)
+    with capture_logs() as logged:
+        await inbound.ensure_consumer(client)
+    assert [line["settings"] for line in logged if line["event"] == "nats_stream_reset"] == [["duplicate_window"]]
     assert (await client.jetstream().stream_info(inbound.STREAM)).config.duplicate_window == 0.1
 
 

@@ -63,7 +63,7 @@ RETRY_S = 2.0
 CHECK_EVERY_S = 2.0
 SAFE_BROKER_VERSION = (2, 10, 25)
 """The oldest version that is known to survive a header without a value. Version 2.9.10 crashes."""
-REPLY_TOO_LARGE = "the verdicts exceed the broker's max_payload for the service: raise it, then restart the service"
+REPLY_TOO_LARGE = "the verdicts exceed max_payload: raise it in the broker if it is still low, and restart the service"
 
 _log = structlog.get_logger("postseal.nats")
 
@@ -253,7 +253,8 @@ async def ensure_consumer(client: Client) -> None:
     }
     try:
         config = (await jetstream.stream_info(STREAM)).config
-        if config.evolve(**required) != config:
+        if changed := [name for name, value in required.items() if getattr(config, name) != value]:
+            _log.warning("nats_stream_reset", settings=changed, why="other values let one tenant disturb the others")
             await jetstream.update_stream(config, **required)
     except errors.NotFoundError:
         await jetstream.add_stream(
