@@ -183,11 +183,11 @@ def test_an_application_cannot_forge_an_unfinished_restore(
 
 
 @pytest.mark.parametrize("options", [["--plan"], []])
-def test_migrate_warns_of_an_unfinished_restore(on_database: Cli, access: Access, options: list[str]):
+def test_migrate_fails_on_an_unfinished_restore(on_database: Cli, access: Access, options: list[str]):
     with as_owner(access) as owner:
         owner.execute(f"CREATE SCHEMA {migrations.RESTORE_MARKER}")
         try:
-            assert "has not finished" in on_database("migrate", *options).err
+            assert "has not finished" in on_database("migrate", *options).why
         finally:
             owner.execute(f"DROP SCHEMA {migrations.RESTORE_MARKER}")
 

@@ -360,6 +360,8 @@ def migrate(
         explaining_interruption(partial(say, MIGRATION_INTERRUPTED)),
         session.access(creates=True, as_owner=True) as access,
     ):
+        with connect_at_startup(access.owner) as connection, limiting_wait(connection):
+            _require_finished_restore(connection)
         make_data_folder(home_of(session.settings))
         for file in (access.passfile, key_file):
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -368,7 +370,6 @@ def migrate(
             is_embedded = access.disk is not None
             removed = reset_role_settings(connection, access.prefix, embedded=is_embedded) if new_passwords else []
             grants = restore_grants(connection, access.prefix)
-            _warn_of_unfinished_restore(connection)
         advanced = run_until_signal(advance_sequences(access, cell)) if advance_ids else []
         if cell is not None:
             run_until_signal(number_cell(access, cell))
@@ -414,7 +415,7 @@ def _print_plan(session: Session) -> None:
         connect_at_startup(access.owner) as connection,
         limiting_wait(connection),
     ):
-        _warn_of_unfinished_restore(connection)
+        _require_finished_restore(connection)
         migrations = pending(connection, access.prefix)
         grants = 0 if migrations else restore_grants(connection, access.prefix, is_dry_run=True)
     if session.as_json:
@@ -428,9 +429,9 @@ def _print_plan(session: Session) -> None:
         echo(f"would restore {grants} missing grants" if grants else UP_TO_DATE)
 
 
-def _warn_of_unfinished_restore(connection: psycopg.Connection) -> None:
+def _require_finished_restore(connection: psycopg.Connection) -> None:
     if connection.execute(FIND_RESTORE_MARKER).rowcount:
-        say(f"warning: {RESTORE_UNFINISHED}")
+        raise StartupError(RESTORE_UNFINISHED)
 
 
 def _check_passwords(access: Access) -> None:
