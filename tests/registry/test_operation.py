@@ -174,10 +174,10 @@ async def test_a_thief_can_be_locked_out_on_an_almost_full_disk(database: Databa
     operator.gate = WriteGate(Mock(floor_bytes=32, measure=lambda: 0))
     await revoke_credentials(operator, CredentialFilter(device="d1"))
     await withdraw_all_invitations(operator, Request())
-    for _ in range(2):  # An error would keep a command from retiring its other devices.
+    for _ in range(2):  # An error would stop `device retire` before the remaining devices.
         operator.warnings.clear()
         await retire_device(operator, DeviceName("d1"))
-        assert "repeat" in operator.warnings.pop()
+        assert "retire the device again" in operator.warnings.pop()
     with as_owner(access) as owner:
         assert scalar(owner, "SELECT retired_at IS NOT NULL FROM devices")
         assert scalar(owner, "SELECT bool_and(revoked_at IS NOT NULL) FROM credentials")

@@ -20,7 +20,7 @@ ROLLBACK_WARNING: Final = (
 )
 QUEUE_WARNING: Final = (
     "device {} may still have queued commands, because the database's disk is almost full: "
-    "free some space, then repeat this command to cancel them"
+    "free some space, then retire the device again to cancel them"
 )
 
 # The inner ORDER BY sorts the stream ids, so the destinations are locked in that order.
@@ -82,7 +82,7 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     Its new envelopes are refused, its pull destinations are disabled, and its id cannot be reused. Its queued commands
     and its intents are cancelled. Its credential stays valid, so duplicates are still acknowledged. Events that
     wait behind a gap enter the feed. Repeat an interrupted call, which may have retired only some of its streams.
-    Repeating a completed call is a `conflict`.
+    Also repeat a call that warns of an almost full disk. Repeating a completed call is a `conflict`.
     """
     while (retired := await operator.transact(_retire, request)) is None:
         pass
@@ -91,7 +91,7 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     has_rolled_back = await operator.transact(Operator.execute, FIND_RECENT_ROLLBACK)
     try:
         has_changed |= await _cancel_queue(operator, request, destinations)
-    except WritesRefused:  # An error would keep a command from locking out its other devices.
+    except WritesRefused:  # An error would stop `device retire` before the remaining devices.
         operator.warnings.add(QUEUE_WARNING.format(request.device))
     else:
         if not has_changed:

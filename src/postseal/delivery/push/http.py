@@ -459,7 +459,7 @@ def _explain_tls_error(error: ssl.SSLError, *, is_connected: bool) -> str | None
             return (
                 "The certificate's signature does not match the authority of that name. "
                 "If the authority has a new key, put its new certificate first in ca_file and restart postseal. "
-                "Also renew the certificates that its old key has signed."
+                "Also renew the certificates that the authority's old key has signed."
             )
         case ssl.SSLCertVerificationError(verify_code=9):
             return "The certificate is not valid yet. Check the clock of this machine."
