@@ -288,7 +288,8 @@ class Operator:
 
     def _require_space(self) -> None:
         if self.stops_on_full_disk:
-            self.gate.require_floor(may_use_reserve=self.access is None)  # Only a command on the server.
+            # `is_local` would include a console session of all tenants, which runs in the service.
+            self.gate.require_floor(may_use_reserve=self.access is None)
 
     async def use_nonce(self, nonce: str) -> None:
         """Record a nonce in the current transaction. Raises Repeated if the credential has used it."""
