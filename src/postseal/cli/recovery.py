@@ -30,13 +30,7 @@ from postseal.cli.output import (
 from postseal.cli.parsing import Between, Parameter, UsageError, flag, parse_folder, parse_location
 from postseal.database.access import Access, PasswordRefused, connect_at_startup, limiting_wait
 from postseal.database.data_dir import Home, home_of, make_data_folder
-from postseal.database.migrate import (
-    FIND_RESTORE_MARKER,
-    RESTORE_UNFINISHED,
-    pending,
-    reset_role_settings,
-    restore_grants,
-)
+from postseal.database.migrate import pending, require_finished_restore, reset_role_settings, restore_grants
 from postseal.database.pool import Part
 from postseal.errors import StartupError, StorageError
 from postseal.private_files import exists
@@ -361,7 +355,7 @@ def migrate(
         session.access(creates=True, as_owner=True) as access,
     ):
         with connect_at_startup(access.owner) as connection, limiting_wait(connection):
-            _require_finished_restore(connection)
+            require_finished_restore(connection)
         make_data_folder(home_of(session.settings))
         for file in (access.passfile, key_file):
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -415,7 +409,7 @@ def _print_plan(session: Session) -> None:
         connect_at_startup(access.owner) as connection,
         limiting_wait(connection),
     ):
-        _require_finished_restore(connection)
+        require_finished_restore(connection)
         migrations = pending(connection, access.prefix)
         grants = 0 if migrations else restore_grants(connection, access.prefix, is_dry_run=True)
     if session.as_json:
@@ -427,11 +421,6 @@ def _print_plan(session: Session) -> None:
             echo(f"would apply {migration.name}{builds}")
     else:
         echo(f"would restore {grants} missing grants" if grants else UP_TO_DATE)
-
-
-def _require_finished_restore(connection: psycopg.Connection) -> None:
-    if connection.execute(FIND_RESTORE_MARKER).rowcount:
-        raise StartupError(RESTORE_UNFINISHED)
 
 
 def _check_passwords(access: Access) -> None:

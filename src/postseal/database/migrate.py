@@ -113,11 +113,16 @@ def pending(connection: psycopg.Connection, prefix: str) -> list[Migration]:
     return known[current:]
 
 
+def require_finished_restore(connection: psycopg.Connection) -> None:
+    """Raise StartupError if a restore into this database has begun but not finished."""
+    if connection.execute(FIND_RESTORE_MARKER).rowcount:
+        raise StartupError(RESTORE_UNFINISHED)
+
+
 def require_current_schema(connection: psycopg.Connection, prefix: str) -> None:
     """Raise StartupError if a restore is unfinished, or if the schema does not have this release's version."""
     _require_utf8(connection)
-    if connection.execute(FIND_RESTORE_MARKER).rowcount:
-        raise StartupError(RESTORE_UNFINISHED)
+    require_finished_restore(connection)
     if not has_own_schema(connection, prefix):
         raise StartupError(
             "The database has no postseal schema. If it should have data, check `database_url` or run "
