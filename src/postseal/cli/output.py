@@ -38,7 +38,7 @@ REMEDIES = {  # by SQLSTATE
     ),
     "53100": "The database's disk is full. Free some space, check the state, then try again",
     "55P03": "Another session holds the lock. Try again, or look for the session in pg_locks",
-    "57014": "Check the database's load, then try again. Without load, check `statement_timeout`",
+    "57014": "Check the database's load, then try again. If the load is low, check `statement_timeout`",
 }
 
 Record = Mapping[str, Any]

@@ -85,7 +85,8 @@ STALLED = "the requests before this one do not finish: check the database's load
 TIMEOUTS = {
     psycopg.errors.LockNotAvailable.sqlstate: "a statement timed out waiting for a lock: find its holder in pg_locks",
     psycopg.errors.QueryCanceled.sqlstate: (
-        "a statement timed out: check the database's load, and run ANALYZE. Without load, check `statement_timeout`"
+        "a statement timed out: check the database's load, and run ANALYZE. "
+        "If the load is low, check `statement_timeout`"
     ),
     psycopg.errors.DeadlockDetected.sqlstate: "a statement was in a deadlock: PostgreSQL's log names the other session",
 }

@@ -444,7 +444,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                             await asyncio.sleep(COMPARE_EVERY_S)
                 except (psycopg.Error, OSError) as error:
                     previous, cause = cause, first_line(error)
-                    # Do not warn about other addresses of the host in use. They are rarely standbys, and often closed.
+                    # The advice is for a standby. It fits neither a pooler in use nor another address of a host in use.
                     is_in_use = (host, port) == cls._last_endpoint[:2] or cls._sessions_at(endpoint)
                     if cause != previous and not is_in_use:
                         place = {"host": host or address, "address": address, "port": port}

@@ -122,7 +122,7 @@ class NatsClient(HttpClient):
             except _NotStored:
                 response = super()._exchange(method, url, path, body, headers, wait_s)
                 if not (response.problem or UNAVAILABLE in response.body):  # Otherwise HTTP fails too.
-                    self._fallback.on_failure("the service could not confirm a batch: check its log and each /readyz")
+                    self._fallback.on_failure("the service could not confirm a batch: check its log and /readyz")
                 return response
             except Exception as error:  # noqa: BLE001 - HTTP does not depend on the broker
                 if self.connection.aborted.is_set():
