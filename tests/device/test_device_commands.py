@@ -787,16 +787,21 @@ def test_a_command_that_no_gateway_passes_is_refused_without_a_request():
 
 
 @pytest.mark.usefixtures("device")
-def test_a_refused_wait_names_the_stored_command(plane: Plane):
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_refused_wait_names_the_stored_command(plane: Plane, is_async: bool):
     def refuse_reads(request: bytes) -> bytes | None:
         return forward(plane.url, request.replace(b"Authorization:", b"Other:")) if request.startswith(b"GET") else None
 
+    def call(url: str) -> None:
+        client, arguments = AsyncCommands(url, credential(plane), PROJECT), ("sensor", "heartbeat", beat(1))
+        with client.blocking as commands:
+            asyncio.run(client.call(*arguments)) if is_async else commands.call(*arguments)
+
     with (
         listening(between(plane.url, refuse_reads)) as port,
-        Commands(f"http://127.0.0.1:{port}", credential(plane), PROJECT) as commands,
         pytest.raises(Refused, match="do not send it again") as refused,
     ):
-        commands.call("sensor", "heartbeat", beat(1))
+        call(f"http://127.0.0.1:{port}")
     [stored] = plane.operate(list_commands, CommandsQuery(project=PROJECT)).items
     assert (refused.value.reason, stored.command in refused.value.detail) == ("unauthenticated", True)
     with Commands(plane.url, credential(plane), PROJECT) as commands:
