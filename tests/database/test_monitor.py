@@ -147,6 +147,7 @@ def test_a_busy_backend_does_not_hide_that_the_server_was_killed(home: Path, mon
                 until(lambda: signals)
         finally:
             os.kill(busy.info.backend_pid, signal.SIGKILL)
+    assert start(home).release()  # Only a new start removes the shared memory of a killed server.
 
 
 def test_only_the_directorys_own_postgres_processes_count_as_orphans(folder: Path, home: Path):
@@ -210,6 +211,7 @@ def test_a_stop_that_needs_force_is_reported(home: Path):
     with capture_logs() as logs, embedded.start_or_join(home, log=structlog.get_logger()):
         kill_postmaster(home, signal.SIGSTOP)
     assert (logs[-1]["event"], logs[-1]["log_level"]) == (STUCK, "error")  # Commands show only errors.
+    assert start(home).release()  # Only a new start removes the shared memory of a killed server.
 
 
 @pytest.mark.anyio
