@@ -592,6 +592,16 @@ async def test_a_move_names_the_cell_whose_disk_is_full(cells: Cells, tmp_path: 
     assert re.findall(r"error is in cell (\d)", failed.stderr) == [str(number)]
 
 
+async def test_a_failed_move_reports_the_pause_of_an_earlier_attempt(cells: Cells, tmp_path: Path) -> None:
+    await cells.stop_at("activated")
+    source = cells.source
+    execute(source, "CREATE FUNCTION public.fill() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END'")
+    execute(source, "CREATE TRIGGER fill BEFORE UPDATE ON fences EXECUTE FUNCTION public.fill()")
+    failed = await run_command(source, "move", *target_options(cells, tmp_path))
+    execute(source, "DROP FUNCTION public.fill CASCADE")
+    assert "may be paused" in failed.stderr
+
+
 async def test_an_abort_needs_the_evidence_of_the_right_target(cells: Cells, target: Access) -> None:
     await cells.stop_at("activated")
     execute(cells.source, "UPDATE fences SET state = 'leaving'")
