@@ -312,6 +312,20 @@ async def test_stream_keeps_no_message_ids_and_no_oversized_messages(client: Cli
     assert (await client.jetstream().stream_info(inbound.STREAM)).config.duplicate_window == 0.1
 
 
+async def test_a_changed_stream_is_reset_under_steady_traffic(
+    plane: Plane, client: Client, monkeypatch: pytest.MonkeyPatch
+):
+    """The service checked only after an incomplete pull, so an attacker could prevent the check by publishing."""
+    monkeypatch.setattr(inbound.NatsConsumer, "_start_handlers", lambda *_: asyncio.sleep(0.01))  # A full pull.
+    jetstream = client.jetstream()
+    config = (await jetstream.stream_info(inbound.STREAM)).config
+    for _ in range(2):  # The first check may follow a pull that began before this test.
+        await jetstream.update_stream(config, no_ack=False)
+        async with asyncio.timeout(WAIT_LIMIT_S):
+            while not (await jetstream.stream_info(inbound.STREAM)).config.no_ack:
+                await asyncio.sleep(0.02)
+
+
 async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker, client: Client):
     """The broker would send its acknowledgement to any subject, and the JetStream API would take it for a request."""
     jetstream, purge = client.jetstream(), "$JS.API.STREAM.PURGE.POSTSEAL_DELIVERIES_acme"
@@ -363,6 +377,17 @@ async def test_verdicts_above_the_brokers_limit_are_replaced_by_a_short_refusal(
     with capture_logs() as logged:
         assert await ask(client, key, sensor.token.reveal(), b"\n".join([b"{"] * 20)) == ["unavailable"]
     assert "max_payload" in str(logged)
+
+
+async def test_a_reply_fits_the_brokers_limit_after_encryption(
+    plane: Plane, client: Client, key: ServiceKey, monkeypatch: pytest.MonkeyPatch
+):
+    credential, batch = fleet.enrol(plane.access).token.reveal(), b"\n".join([b"{"] * 20)
+    replies = await client.subscribe(">")
+    assert len(await ask(client, key, credential, batch)) == 20
+    messages = [await replies.next_msg() for _ in range(replies.pending_msgs)]
+    monkeypatch.setattr(Client, "max_payload", max(len(message.data) for message in messages) - 1)
+    assert await ask(client, key, credential, batch) == ["unavailable"]
 
 
 @pytest.mark.parametrize("has_tenant", [True, False])

@@ -11,6 +11,7 @@ If batches arrive faster than the consumer can refuse them, the broker drops the
 # pyright: reportUnknownMemberType=false
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -113,16 +114,18 @@ class NatsConsumer:
         inbox, arrived = client.new_inbox(), asyncio.Queue["Msg"]()
         try:
             await client.subscribe(inbox, cb=arrived.put)
-            await ensure_consumer(client)
+            next_check_s = 0.0
             while True:
                 earlier_error = client.last_error
+                if time.monotonic() >= next_check_s:
+                    await ensure_consumer(client)  # The check also detects a dead connection.
+                    next_check_s = time.monotonic() + CHECK_EVERY_S
                 await client.publish(PULL_SUBJECT, pull, reply=inbox)
                 try:
                     async with asyncio.timeout(CHECK_EVERY_S):  # The broker does not report every expired pull.
                         await self._start_handlers(client, arrived)
                 except TimeoutError:
                     self._caught_up.set()  # Another process may have taken the backlog.
-                    await ensure_consumer(client)  # The check also detects a dead connection.
                 if isinstance(client.last_error, broker.Denied) and client.last_error is not earlier_error:
                     self._log_failure(client.last_error)  # Keep consuming: it may concern only one tenant's verdicts.
                 elif not self._is_connected:
