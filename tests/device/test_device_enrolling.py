@@ -1,5 +1,6 @@
 """Enrolment survives lost responses, keeps pending events and never sends them to another tenant."""
 
+import errno
 import itertools
 import re
 from contextlib import closing
@@ -803,3 +804,41 @@ def test_a_gateway_that_keeps_refusing_gets_no_further_repeats():
             with pytest.raises(Unreachable, match="status 503"):
                 client.get("/v1/keys")
     assert len(requests) == 3 + THROTTLED_REPEATS
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_failed_enrolment_keeps_its_key_only_if_the_attempt_is_recorded(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_recorded: bool
+):
+    """Regression: an unused key took the last inode of the disk."""
+    home, replace_private = Home(tmp_path / "home"), enrolment.replace_private
+    init = partial(enrol, home, url=plane.url, tenant=plane.tenant, device="sensor", code=plane.invite("sensor"))
+
+    def fail(file: Path, content: bytes) -> None:
+        if is_recorded:  # Only the folder's sync fails.
+            replace_private(file, content)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(enrolment, "replace_private", fail)
+        with pytest.raises(HomeUnusable, match="No space"):
+            init()
+    assert len(list(home.keys.iterdir())) == is_recorded
+    init()
+    assert len(list(home.keys.iterdir())) == 1
+
+
+def test_a_repeated_enrolment_that_fails_keeps_only_the_registered_keys(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """After attempts with two codes, a repeat creates a further key for a rotation."""
+    home = Home(tmp_path / "home")
+    init = partial(enrol, home, url=plane.url, tenant=plane.tenant, device="sensor")
+    monkeypatch.setattr(enrolment, "_save", Mock(side_effect=HomeUnusable("the disk has failed")))
+    for adds_key, tries in ((False, 1), (True, 2)):
+        code = plane.invite("sensor", adds_key=adds_key)
+        for _ in range(tries):
+            with pytest.raises(HomeUnusable, match="the disk has failed"):
+                init(code=code)
+    registered = {keyid for [keyid] in plane.query("SELECT keyid FROM keys WHERE tenant = %s")}
+    assert {file.stem for file in home.keys.iterdir()} == registered

@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from plane import Opened, Plane, require_once, send
@@ -258,6 +259,17 @@ def test_rotation_with_an_unreadable_key_leaves_no_state_behind(
             device.rotate_key()
     assert set((home / "keys").iterdir()) == keys
     assert device.status().identity.rotating is None
+
+
+@pytest.mark.parametrize(("code", "keys"), [("disk_full", 1), ("outcome_unknown", 2)])
+def test_a_rotation_that_cannot_be_recorded_deletes_its_key(
+    device: Device, home: Path, monkeypatch: pytest.MonkeyPatch, code: str, keys: int
+):
+    """A commit with an unknown outcome can still appear, and then needs the key."""
+    monkeypatch.setattr(device._store, "write", Mock(side_effect=HomeUnusable("the write has failed", code=code)))
+    with pytest.raises(HomeUnusable):
+        device.rotate_key()
+    assert len(list((home / "keys").iterdir())) == keys
 
 
 def test_two_processes_renew_once(plane: Plane, home: Path, opened: Opened):

@@ -16,6 +16,7 @@ import msgspec
 
 from postseal.device.identity import (
     EARLIER_KEYS,
+    IS_ROTATING,
     KEY_PROBLEMS,
     Identity,
     Renewer,
@@ -190,13 +191,14 @@ def _enrol(
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
         if is_replacement:
             _make_room(store, keys, is_same_tenant=is_same_tenant)
-        with home.lock("renewing"):
+        with home.lock("renewing"), ExitStack() as recording:
             # Only the service's newest key can recover a credential. Since an earlier attempt registered this key,
             # a rotation or another code may have registered a newer one.
             kept = None if previous is None or is_replacement else read_identity(store)
             own = [keyid for keyid in (kept.rotating, kept.keyid, *kept.earlier_keyids) if keyid] if kept else []
             if key.keyid in attempts.values() and (len(own) > 1 or len(attempts) > 1):
-                identity = replace(identity, rotating=keys.generate().keyid)
+                newest = recording.enter_context(keys.generating(partial(store.query, IS_ROTATING)))
+                identity = replace(identity, rotating=newest.keyid)
             signers = "SELECT keyid FROM device UNION SELECT keyid FROM events WHERE state = 'pending'"
             key_failures = keys.load(keyid for [keyid] in store.query(signers)) if is_replacement else {}
             with _naming_needed_room(home, store) if is_renamed else nullcontext(), store.transaction() as database:
@@ -474,8 +476,8 @@ def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
                 f"If the first attempt with this code ran {option}, run it that way again. Otherwise use a new code."
             )
             raise KeyUnusable(error.problem, advice) from None
-    key = keys.generate()
-    replace_private(home.attempts, msgspec.json.encode(attempts | {code_hash: key.keyid}))
+    with keys.generating(lambda keyid: keyid in read_attempts(home).values()) as key:
+        replace_private(home.attempts, msgspec.json.encode(attempts | {code_hash: key.keyid}))
     return key
 
 

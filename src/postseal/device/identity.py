@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, fields
+from functools import partial
 from http import HTTPStatus
 from typing import Final, Self
 
@@ -46,6 +47,7 @@ from postseal.wire.proofs import PlainCredential, generate_credential, parse_cre
 NO_NEW_CREDENTIAL: Final = "the service does not accept this device's credential, and the device cannot get a new one"
 RECOVERY_PATH: Final = "/v1/device/recovery"
 EARLIER_KEYS: Final = 5
+IS_ROTATING: Final = "SELECT 1 FROM device WHERE rotating = ?"
 RENEWAL_RETRY_S: Final = 60.0
 MIN_RENEWAL_INTERVAL_MS: Final = 12 * 3_600_000  # In 90 days, this stays below the limit of 200 valid credentials.
 ROUNDING_MS: Final = 2_000  # The Date header has whole seconds, and the response takes time to arrive.
@@ -440,8 +442,8 @@ class Renewer:
                 except KeyUnusable:
                     pass
             if key is None:
-                key = self._keys.generate()
-                self._store.write("UPDATE device SET rotating = ?", key.keyid)
+                with self._keys.generating(partial(self._store.query, IS_ROTATING)) as key:
+                    self._store.write("UPDATE device SET rotating = ?", key.keyid)
             self._switch_key(key, signer, identity)
             self._home.conditions.clear("renewal of the key")
             return key.keyid

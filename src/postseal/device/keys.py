@@ -22,6 +22,7 @@ from postseal.device.storage.files import DISK_ADVICE, OWNER_ADVICE, file_error,
 from postseal.device.storage.home import Home
 from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
 from postseal.errors import (
+    DeviceError,
     HomeUnusable,
     KeyUnusable,
     Unreachable,
@@ -114,6 +115,21 @@ class KeyStore:
         except KeyUnusable as error:
             advice = "Use a keyring or a disk that keeps secrets private, and try again."
             raise HomeUnusable(f"a new key was not stored: {error.problem}", advice) from None
+
+    @contextmanager
+    def generating(self, is_recorded: Callable[[str], object]) -> Generator[SigningKey]:
+        """Yield a new key for the block to record. If the block fails to do so, delete the key's file.
+
+        The caller must hold the `renewing` lock, and the block must not send the key to the service.
+        """
+        key = self.generate()
+        try:
+            yield key
+        except (OSError, DeviceError) as error:
+            with suppress(OSError, DeviceError):
+                if getattr(error, "code", "") != "outcome_unknown" and not is_recorded(key.keyid):
+                    (self._folder / f"{key.keyid}.pem").unlink()
+            raise
 
     def give_to_owner(self, keyid: str) -> None:
         """Make sure that the home's owner can read a key before root registers it. Raises HomeUnusable."""
