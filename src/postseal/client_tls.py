@@ -5,6 +5,9 @@ import re
 import ssl
 from pathlib import Path
 
+from postseal.private_files import DESCRIPTOR_REMEDIES, find_descriptor_shortage
+
+HANDSHAKE_DESCRIPTORS = 4  # A socket, a CA's file, and a margin for those that other threads have closed since.
 MAX_CERT_FILE_BYTES = 16 * 2**20
 BEGIN_LINE = re.compile(rb"^(\xef\xbb\xbf)?-----BEGIN [A-Z0-9 ]*CERTIFICATE-----\s*$", re.MULTILINE)
 TEXT_AFTER_END = re.compile(rb"^-----END CERTIFICATE-----[ \t]*\S", re.MULTILINE)
@@ -32,7 +35,9 @@ def advise_on_authorities() -> str:
 
 
 def advise_on_cert_file() -> str | None:
-    """Return a remedy if SSL_CERT_FILE names an unusable file, which OpenSSL silently ignores."""
+    """Return a remedy if SSL_CERT_FILE names an unusable file, or no file can be opened. OpenSSL ignores both."""
+    if shortage := find_descriptor_shortage(HANDSHAKE_DESCRIPTORS):
+        return f"{DESCRIPTOR_REMEDIES[shortage.errno]}. No file descriptor is free to read the CA certificates"
     if path := os.environ.get("SSL_CERT_FILE"):
         try:
             with Path(path).open("rb") as file:

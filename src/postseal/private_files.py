@@ -7,7 +7,7 @@ import errno
 import os
 import stat
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 if sys.platform == "win32":
@@ -18,6 +18,10 @@ if sys.platform == "darwin":
     import fcntl
 
 MAX_LINKS = 40
+DESCRIPTOR_REMEDIES: dict[int | None, str] = {
+    errno.EMFILE: "close files in this process, or raise its limit: `ulimit -n`",
+    errno.ENFILE: "close files on this machine, or raise its limit: `sysctl fs.file-max`",
+}
 
 
 class NotPrivate(ValueError):
@@ -33,6 +37,17 @@ def exists(path: Path) -> bool:
             return False
         raise
     return True
+
+
+def find_descriptor_shortage(count: int) -> OSError | None:
+    """Return the error if a limit keeps this process from opening `count` more files."""
+    try:
+        with ExitStack() as opened:
+            for _ in range(count):
+                opened.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+    except OSError as error:
+        return OSError(error.errno, error.strerror) if error.errno in DESCRIPTOR_REMEDIES else None
+    return None
 
 
 def list_tree(folder: Path) -> list[Path]:

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 from hostile import answer, listening, recording, responding
-from plane import Plane
+from plane import Plane, run_program
 from test_device_calls import SECRET, calling, client_of
 
-from certificates import make_authority
+from certificates import make_authority, openssl
 from postseal.device import Unreachable
 from postseal.device.network.connection import network_error
 from postseal.device.network.http import HttpClient, Session
@@ -176,6 +176,47 @@ def test_the_advice_on_a_certificate_names_the_variables_that_are_set(
     advice = network_error("a.example", ssl.SSLCertVerificationError(), is_connected=False).advice
     assert f"can replace the system's CA certificates, so check that {example_tls[0]} has" in advice
     assert "`openssl rehash certs`" in advice
+
+
+WITH_FEW_DESCRIPTORS = """
+import contextlib, resource, ssl
+from postseal import broker
+from postseal.device import Unreachable
+from postseal.device.network.connection import TlsCache
+from postseal.device.network.http import HttpClient, Session
+import nats.js.errors
+HttpClient(Session(url)).get("/")
+client = HttpClient(Session(url))
+client.connection.get_tls_context = TlsCache().get
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+taken, refusal = [], ssl.SSLCertVerificationError()
+refusal.verify_message = "unable to get local issuer certificate"
+with contextlib.suppress(OSError):
+    while True:
+        taken.append(os.dup(1))
+print(broker.describe(refusal))
+for _ in range(3):
+    try:
+        print(client.get("/").read(dict))
+    except Unreachable as error:
+        print(error)
+    os.close(taken.pop())
+"""
+
+
+@pytest.mark.parametrize("variable", ["SSL_CERT_DIR", "SSL_CERT_FILE"])
+def test_a_lack_of_descriptors_is_not_taken_for_a_bad_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+):
+    """OpenSSL reports no error if it cannot open the CA certificates."""
+    authority = make_authority(tmp_path)
+    openssl("rehash", str(tmp_path))
+    monkeypatch.setenv(variable, str(tmp_path if variable == "SSL_CERT_DIR" else authority.file))
+    with listening(responding(answer("200 OK", b"{}")), authority.serving("IP:127.0.0.1")) as port:
+        output = run_program(tmp_path, f"url = 'https://127.0.0.1:{port}'{WITH_FEW_DESCRIPTORS}")
+    assert output.endswith("{}\n")
+    assert all(line == "{}" or "ulimit -n" in line for line in output.splitlines()), output
+    assert "not valid" not in output
 
 
 def test_the_alert_bad_certificate_is_a_demand_for_a_client_certificate():

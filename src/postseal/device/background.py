@@ -18,6 +18,7 @@ from postseal.device.receiving.commands import Command, Handlers, call_handler
 from postseal.device.receiving.dispatch import ReceiveReport
 from postseal.device.receiving.receive import BLOCK_ENDED
 from postseal.device.sending.outbox import Outbox
+from postseal.device.storage.files import DESCRIPTOR_ADVICE
 from postseal.device.storage.locks import HomeReplaced
 from postseal.device.storage.store import Store
 from postseal.device.system import forward_exit, is_interruption, start_timer
@@ -28,7 +29,7 @@ POLL_S: Final = 1.0  # How often a connected device looks for events from other 
 THREAD_POLL_S: Final = 0.005
 IDLE_SYNC_S: Final = 60.0
 ERROR_PAUSE_S: Final = 60.0  # The longest pause after an error that may need a person.
-DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
+DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full, or no file descriptor is free.
 SHUTDOWN_GRACE_S: Final = 3.0
 FIRST_CLAIM_WAIT_S: Final = 15.0  # If the service responds, a block may last this long for its first commands.
 
@@ -58,11 +59,11 @@ class ConnectedBlock:
         """Wait in a thread, because a running handler may need the event loop."""
         import asyncio  # noqa: PLC0415 - a device starts faster without it
 
-        from postseal.threads import run_in_thread  # noqa: PLC0415 - the same
-
         try:
+            from postseal.threads import run_in_thread  # noqa: PLC0415 - the same
+
             stopped = run_in_thread(lambda: self.__exit__(error_type))
-        except Unavailable:  # No thread can start.
+        except Unavailable, OSError:  # No thread can start, or no descriptor is free for the import.
             self.__exit__(error_type)
             return
         # A cancelled scope of anyio cancels every await, so a single signal would abandon the handlers.
@@ -279,7 +280,8 @@ def pause_after(error: BaseException, backoff: Backoff, failures: int) -> float:
     if isinstance(error, Unreachable):
         return backoff.pause_after(error)
     log_internal(error)
-    return min(failures * backoff.pause_s(None), DISK_PAUSE_S if isinstance(error, OutboxFull) else ERROR_PAUSE_S)
+    is_shortage = isinstance(error, OutboxFull) or getattr(error, "advice", "") in DESCRIPTOR_ADVICE.values()
+    return min(failures * backoff.pause_s(None), DISK_PAUSE_S if is_shortage else ERROR_PAUSE_S)
 
 
 def wake(wakeup: threading.Lock) -> None:

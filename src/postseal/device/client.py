@@ -32,7 +32,6 @@ from postseal.device.sending.events import Event, Sent
 from postseal.device.sending.outbox import MAX_PENDING, Outbox
 from postseal.device.sending.sender import BLOCKED, SyncReport
 from postseal.device.status import INTERRUPTED_ADVICE, Status, read_saved_status, read_status
-from postseal.device.storage.files import file_error
 from postseal.device.storage.home import TENANT_VARIABLE, Home
 from postseal.device.storage.locks import HomeReplaced, IdentityChanged
 from postseal.device.storage.store import Store
@@ -413,17 +412,15 @@ class Device:
         Of several blocks, only one receives. When it ends, the next takes over after its handlers have returned.
         Forked children get no threads. A thread that a handler starts needs `daemon=False` to finish before the exit.
         In asyncio, use `async with`: a plain `with` hangs if a handler waits for the loop. Handlers run in threads.
-        Raises DeviceError if the process cannot start a thread or open a file, if the device is closed, or if another
-        block of this device handles different kinds.
+        Raises DeviceError if the process cannot start a thread, if the device is closed, or if another block of this
+        device handles different kinds.
         """
         if handler is not None:
             _require_handlers(handler)
         if self._local_class is not threading.local:  # A wait for an earlier lock would stop all greenlets.
             raise DeviceError("this Device was opened before gevent or eventlet patched Python", "Open it afterwards.")
-        try:
+        with suppress(OSError):  # The threads report a lack of descriptors, and retry.
             load_lazy_modules()
-        except OSError as error:
-            raise file_error(self._home.root, "read", error) from None
         return background.ConnectedBlock(partial(self._connect, handler))
 
     def _connect(self, handler: Handlers | None) -> Callable[[bool], None]:

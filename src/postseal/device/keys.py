@@ -18,7 +18,7 @@ from postseal.device.network.http import NEW_CODE
 from postseal.device.network.responses import (
     HiddenRefusal,
 )
-from postseal.device.storage.files import DISK_ADVICE, OWNER_ADVICE, file_error, reraise_interrupt
+from postseal.device.storage.files import DESCRIPTOR_ADVICE, DISK_ADVICE, OWNER_ADVICE, file_error, reraise_interrupt
 from postseal.device.storage.home import Home
 from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
 from postseal.errors import (
@@ -168,8 +168,9 @@ class KeyStore:
             raise KeyUnreadable(f"the private key {source} is not used: {error}", advice) from None
         except OSError as error:
             reraise_interrupt(error)
-            may_be_intact = isinstance(error, PermissionError) or error.errno == errno.EMFILE
-            advice = DISK_ADVICE.get(error.errno or errno.EACCES) if may_be_intact else None
+            if error.errno in DESCRIPTOR_ADVICE:  # This says nothing about the key.
+                raise file_error(file, "read", error) from None
+            advice = DISK_ADVICE.get(error.errno or errno.EACCES) if isinstance(error, PermissionError) else None
             failure = KeyUnusable if isinstance(error, FileNotFoundError) else KeyUnreadable
             raise failure(f"the private key {source} cannot be read: {error.strerror}", advice) from None
         except ValueError:

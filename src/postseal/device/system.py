@@ -583,17 +583,6 @@ def keep_forever(value: object) -> None:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
 
 
-def lacks_descriptors(count: int) -> bool:
-    """Whether this process's limit keeps it from opening `count` more files."""
-    try:
-        with ExitStack() as opened:
-            for _ in range(count):
-                opened.callback(os.close, os.open(os.devnull, os.O_RDONLY))
-    except OSError as error:
-        return error.errno == errno.EMFILE
-    return False
-
-
 def refuses_locks(folder: Path) -> bool:
     """Whether a folder's file system is known to grant no locks. SQLite then reports a busy database."""
     try:

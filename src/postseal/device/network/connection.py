@@ -1,6 +1,5 @@
 """One persistent HTTP connection: the choice of an address, proxies, TLS, deadlines and aborts from other threads."""
 
-import errno
 import http.client
 import math
 import os
@@ -22,10 +21,11 @@ from typing import Any, Final
 from urllib.parse import SplitResult, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-from postseal.client_tls import advise_on_authorities, advise_on_cert_file, create_client_context
+from postseal.client_tls import HANDSHAKE_DESCRIPTORS, advise_on_authorities, advise_on_cert_file, create_client_context
 from postseal.device import system
 from postseal.device.interrupts import Latch, holding
 from postseal.errors import NO_ROUTE, RETRIES, RequestLost, Unreachable
+from postseal.private_files import DESCRIPTOR_REMEDIES, find_descriptor_shortage
 from postseal.urls import format_proxy_login, split_server_url
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -590,7 +590,7 @@ def _is_ready(sock: socket.socket, timeout_s: float | None, event: int = selecto
 
 def _is_from_this_process(error: Exception) -> bool:
     """Whether the process lacks descriptors, or a signal handler has raised the error. TimeoutError is an OSError."""
-    return getattr(error, "errno", None) == errno.EMFILE or system.is_interruption(error)
+    return getattr(error, "errno", None) in DESCRIPTOR_REMEDIES or system.is_interruption(error)
 
 
 def _is_replaced(context: ssl.SSLContext) -> bool:
@@ -599,6 +599,8 @@ def _is_replaced(context: ssl.SSLContext) -> bool:
 
 
 def _create_tls_context() -> ssl.SSLContext:
+    if shortage := find_descriptor_shortage(1):  # OpenSSL would silently load no CA certificates.
+        raise shortage
     try:
         return system.delay_forks(create_client_context)
     except OSError as error:
@@ -638,9 +640,12 @@ def _proxy_error(
 
 def network_error(host: str, error: Exception, *, is_connected: bool, scheme: str = "") -> Unreachable:
     """Describe a failed connection or request, with advice. Only a request that had a connection counts as lost."""
+    # Neither OpenSSL nor the resolver reports that it could not open its files.
+    may_hide_shortage = isinstance(error, ssl.SSLCertVerificationError | socket.gaierror)
+    error = (may_hide_shortage and find_descriptor_shortage(HANDSHAKE_DESCRIPTORS)) or error
     cause, remedy = _describe(error), "check this machine's network"
-    if getattr(error, "errno", None) == errno.EMFILE:
-        remedy = "close files in this process, or raise its limit: `ulimit -n`"
+    if own_remedy := DESCRIPTOR_REMEDIES.get(getattr(error, "errno", None)):
+        cause, remedy = f"no file descriptor is free: {cause}", own_remedy
     elif isinstance(error, TimeoutError) and is_connected:
         causes = "a firewall that stalls connections, or a gateway's rate limit that queues requests"
         advice = f"{RETRIES} {remedy}, and look for {causes}."
@@ -674,7 +679,7 @@ def network_error(host: str, error: Exception, *, is_connected: bool, scheme: st
         failure = Unreachable
     else:
         failure = Offline
-    if scheme == "https" and not is_connected:
+    if scheme == "https" and not (is_connected or own_remedy):
         remedy += _advise_on_proxy(error)
     return failure(f"{host} cannot be reached: {cause}", advice=f"{RETRIES} {remedy}.")
 

@@ -1,6 +1,5 @@
 """Conditions: the current problems of a device, which its processes record for the status and write to the log."""
 
-import errno
 import math
 import os
 import re
@@ -24,7 +23,7 @@ from postseal.device.storage.locks import (
 from postseal.device.system import NO_SPACE
 from postseal.errors import Busy, DeviceError, HomeUnusable
 from postseal.pids import read_pid_namespace
-from postseal.private_files import open_private
+from postseal.private_files import DESCRIPTOR_REMEDIES, open_private
 
 # A successful request does not disprove these conditions, because it may not have used the key.
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
@@ -162,7 +161,7 @@ class Conditions:
         except FileNotFoundError, ValueError:  # After a power cut, the next attempt reports the condition again.
             return None
         except OSError as error:
-            if error.errno == errno.EMFILE:  # The file may not even exist.
+            if error.errno in DESCRIPTOR_REMEDIES:  # The file may not even exist.
                 return None
             return Condition(subject, "unknown", f"{self._file(subject)} cannot be read", "Delete this file.")
         text = f"The disk under {self._folder} is full, so further problems appear only in the log"

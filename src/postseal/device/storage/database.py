@@ -18,7 +18,7 @@ from postseal.device import system
 from postseal.device.storage import repair
 from postseal.device.storage.files import DISK_ADVICE, INODE_ADVICE, file_error
 from postseal.errors import HomeUnusable, OutboxFull
-from postseal.private_files import exists, open_private, sync_folder
+from postseal.private_files import exists, find_descriptor_shortage, open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
 VERSION: Final = 9  # Change it only together with SCHEMA: another version with this schema counts as damage.
@@ -332,8 +332,8 @@ def database_error(file: Path, code: int) -> HomeUnusable:
     if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY) and not system.is_read_only(file.parent):
         if (write_errno := system.find_write_errno(file.parent)) == errno.EIO:
             return file_error(file, "used", OSError(errno.EIO, os.strerror(errno.EIO)))
-        if system.lacks_descriptors(CONNECT_DESCRIPTORS):
-            return file_error(file, "opened", OSError(errno.EMFILE, os.strerror(errno.EMFILE)))
+        if shortage := find_descriptor_shortage(CONNECT_DESCRIPTORS):
+            return file_error(file, "opened", shortage)
         sidecars = (Path(f"{file}{suffix}") for suffix in repair.SIDECARS)
         for path in (file, *filter(os.path.exists, sidecars)):
             if not os.access(path, os.R_OK | os.W_OK):

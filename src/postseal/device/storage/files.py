@@ -12,7 +12,7 @@ from typing import Final
 from postseal.device import system
 from postseal.device.system import NO_SPACE
 from postseal.errors import HomeUnusable
-from postseal.private_files import open_private, sync_path
+from postseal.private_files import DESCRIPTOR_REMEDIES, open_private, sync_path
 
 STAMP_EPOCH_S: Final = 946_684_800  # The year 2000. ZIP and FAT cannot store a time before 1980.
 BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
@@ -30,6 +30,7 @@ SPACE_ADVICE: Final = (
     "Free some space, or stop the application and move the device's home to a larger disk."
     " If `df` shows free space, check `df -i`, the quota and `ulimit -f`."
 )
+DESCRIPTOR_ADVICE: Final = {number: f"{remedy.capitalize()}." for number, remedy in DESCRIPTOR_REMEDIES.items()}
 DISK_ADVICE: Final = {
     **dict.fromkeys(NO_SPACE, SPACE_ADVICE),
     errno.EROFS: "Mount this disk for writing. If `dmesg` shows a fault, repair the file system first.",
@@ -39,7 +40,7 @@ DISK_ADVICE: Final = {
     errno.ENOENT: "Check that the disk with the device's home is mounted. If the home is lost, enrol again.",
     **dict.fromkeys((errno.ENOTCONN, errno.ESTALE), "This disk has lost its daemon or server. Mount it again."),
     errno.ENOLCK: "Put the device's home on a local file system that supports locks.",
-    errno.EMFILE: "Close files in this process, or raise its limit: `ulimit -n`.",
+    **DESCRIPTOR_ADVICE,
 }
 
 
@@ -57,6 +58,8 @@ def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
         advice = "Stop other programs that have this file open, and check its permissions."
     if error.errno == errno.ENOSPC and system.lacks_inodes(path.parent):
         advice = INODE_ADVICE
+    if error.errno in DESCRIPTOR_ADVICE:  # Any other file would fail too.
+        return HomeUnusable(f"no file descriptor is free: {error.strerror}", advice)
     if error.errno == errno.EROFS:  # The error often names a lock file, which is not the cause.
         return HomeUnusable(f"{path} cannot be {action}, because its disk is read-only", advice)
     return HomeUnusable(f"{error.filename or path} cannot be {action}: {error.strerror}", advice)

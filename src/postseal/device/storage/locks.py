@@ -16,7 +16,7 @@ from postseal.device import system
 from postseal.device.interrupts import interruptible
 from postseal.device.storage.files import file_error, read_at, reraise_interrupt
 from postseal.errors import HomeUnusable
-from postseal.private_files import open_private
+from postseal.private_files import DESCRIPTOR_REMEDIES, open_private
 
 _attempts: Final = dict[Path, list["_Attempt"]]()  # This process's attempts to lock each file. Only the first opens it.
 _activity_files: Final = dict[Path, set[Path]]()  # The keys of `_attempts` that belong to each home's activities.
@@ -105,7 +105,7 @@ class FileLock:
             with self.hold(timeout_s=0, poll_s=0, is_probe=True):
                 return False
         except OSError as error:
-            if is_strict and error.errno in (errno.EIO, errno.EMFILE):
+            if is_strict and error.errno in (errno.EIO, *DESCRIPTOR_REMEDIES):
                 raise file_error(self._file, "read", error) from None
             return isinstance(error, TimeoutError)
 
