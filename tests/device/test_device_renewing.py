@@ -10,7 +10,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from plane import Opened, Plane, require_once, send
+from plane import Opened, Plane, problems, require_once, send
 
 from postseal.device import Device, NotEnrolled, OutboxFull, Unreachable, identity
 from postseal.device.identity import read_identity
@@ -236,6 +236,22 @@ def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: 
     assert "the device's key is not renewed yet" in condition.text
     device.rotate_key()
     assert device.status().conditions == []
+
+
+def test_renewals_that_failed_in_an_outage_leave_the_status_when_it_ends(
+    device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: after a wrong clock was corrected, the status showed its TLS error for another minute."""
+    device._store.write("UPDATE device SET rotating = ?", device._keys.generate().keyid)
+    make_due(device)
+    send(device, 1)
+    with monkeypatch.context() as patched:
+        patched.setattr(HttpClient, "request", Mock(side_effect=Unreachable("its certificate is not yet valid")))
+        with pytest.raises(Unreachable):
+            device.sync(retry_for_s=0)
+    assert problems(device).keys() >= {"renewal of the key", "renewal of the credential"}
+    assert device.sync().acknowledged == 1
+    assert problems(device).keys() <= {"credential"}
 
 
 def test_a_renewal_that_is_no_longer_due_leaves_the_status(device: Device):

@@ -28,6 +28,7 @@ from postseal.private_files import DESCRIPTOR_REMEDIES, open_private
 # A successful request does not disprove these conditions, because it may not have used the key.
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
+RENEWAL_SUBJECTS: Final = ("renewal of the credential", "renewal of the key")
 TRANSPORT: Final = "transport"  # The subject of a failure of NATS.
 HAS_SIZE_LIMIT: Final = "The process that reported this has a file size limit (`ulimit -f`, `LimitFSIZE`)."
 AMPLE_BYTES: Final = 16 << 20  # With this much free space, the disk itself is not full.
@@ -193,7 +194,7 @@ class Conditions:
     def clear(self, subject: str, recovery: str = "") -> None:
         """Remove the subject's condition. Log `recovery`, or else that the subject works again."""
         if subject in ("sending", "receiving") and (ended := self.get(subject)):
-            for other in filter(None, map(self.get, (*UPKEEP_SUBJECTS, "reporting"))):
+            for other in filter(None, map(self.get, (*UPKEEP_SUBJECTS, *RENEWAL_SUBJECTS, "reporting"))):
                 # The upkeep repeats its requests only later. It then reports a failure that had another cause.
                 if other.code in {ended.code, "report_failed"} - {*KEY_CODES}:
                     self.clear(other.subject)
