@@ -590,6 +590,7 @@ async def test_a_move_names_the_cell_whose_disk_is_full(cells: Cells, tmp_path: 
     execute(cell, "DROP FUNCTION public.fill CASCADE")
     assert ("disk is full" in failed.stderr, "--abort" in failed.stderr) == (True, True)
     assert re.findall(r"error is in cell (\d)", failed.stderr) == [str(number)]
+    assert ("VACUUM" in failed.stderr) == (cell is cells.target)
 
 
 async def test_a_failed_move_reports_the_pause_of_an_earlier_attempt(cells: Cells, tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ from typing import LiteralString
 from uuid import UUID, uuid4
 
 from psycopg import sql
+from psycopg.errors import DiskFull
 
 from postseal.database.migrate import find_durability_problem
 from postseal.database.transaction import END_IT, reporting_slow_commit
@@ -30,7 +31,7 @@ from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, last_rollback
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import AdminError
-from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
+from postseal.recovery.cells import CELL_BITS, IN_CELL, Cell, conflict, wait_for_standbys
 from postseal.recovery.fences import (
     DELETE_FENCE,
     END_SESSIONS,
@@ -69,6 +70,10 @@ IF_LOST = (
 REPEAT_CHANGES = (
     "Activation serves the copy at once, without the legal holds, revocations and cancellations that came later. "
     "So stop the target's service first, and follow the checklist in docs/recovery.md."
+)
+DEAD_ROWS = (
+    "The failed copy still takes up space in the target, which can stop its other tenants. "
+    "To free it, add a few megabytes there, and run `VACUUM` as the database's owner."
 )
 STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. " + END_IT
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
@@ -116,7 +121,12 @@ class Move:
             await _check_logins(source, target)  # An operator may have added a login or a key before the pause.
             await self._check_keys()
             await source.query(END_SESSIONS)
-            await self._copy(move)
+            try:
+                await self._copy(move)
+            except DiskFull as error:
+                if IN_CELL.format(target.number) in getattr(error, "__notes__", []):
+                    error.__notes__.insert(0, DEAD_ROWS)
+                raise
             self.on_step("verified")
             await wait_for_standbys(source, self.on_warning)
             await wait_for_standbys(target, self.on_warning)
