@@ -51,6 +51,16 @@ async def test_proxy_gets_the_target_and_its_credentials(authority: Authority, r
     assert (line, headers["host"], headers.get("proxy-authorization")) == ("POST /a%2Fb HTTP/1.1", "a.example", None)
 
 
+async def test_each_http_push_gets_its_own_connection_to_the_proxy():
+    """Regression: Tinyproxy relayed the second request unchanged, and the receiver got the proxy's password."""
+    async with (
+        receiving(response(204, "Connection: keep-alive")) as proxy,
+        local_sender(proxy=proxy.origin) as sender,
+    ):
+        results = [await sender.send(to("http://127.0.0.1/")) for _ in range(2)]
+    assert (results, proxy.connections) == ([DELIVERED] * 2, 2)
+
+
 @pytest.mark.parametrize("resolves", [False, True])
 async def test_proxy_does_not_bypass_vetting(resolves: bool):
     async with (
@@ -175,10 +185,11 @@ async def test_slow_lookup_of_the_proxy_is_no_connect_timeout(authority: Authori
 
 
 @pytest.mark.parametrize(("resolves", "code"), [(True, Code.DNS_FAILED), (False, Code.CONNECT_FAILED)])
-async def test_squid_without_a_destination_for_a_name_costs_no_attempt(resolves: bool, code: Code):
+async def test_squid_without_a_next_hop_costs_no_attempt(resolves: bool, code: Code):
     async with receiving(response(500, "X-Squid-Error: ERR_CANNOT_FORWARD 0")) as proxy:
         result = await push("https://a.example/", proxy=proxy.origin, proxy_resolves=resolves)
-    assert (result.code, result.ours) == (code, resolves)
+    assert (result.code, result.ours) == (code, True)
+    assert "upstream proxy" in str(result.advice)
 
 
 @pytest.mark.parametrize(
@@ -475,10 +486,15 @@ async def test_a_refused_tunnel_is_our_fault_if_the_proxy_is_unavailable_for_eve
         assert (await push("https://127.0.0.1/", proxy=proxy.origin)).ours == (check_status in (500, 503))
 
 
-async def test_proxy_that_fails_on_a_reused_connection_costs_no_attempt():
-    async with receiving(NO_CONTENT, close_after(), response(407)) as proxy, local_sender(proxy=proxy.origin) as sender:
-        assert await sender.send(to("http://127.0.0.1/")) == DELIVERED
-        assert (await sender.send(to("http://127.0.0.1/"))).ours
+async def test_proxy_that_fails_on_a_reused_connection_costs_no_attempt(authority: Authority):
+    async with (
+        receiving(NO_CONTENT, close_after(), tls=authority.serving("DNS:a.example")) as receiver,
+        receiving(tunnel(receiver.port), response(407)) as proxy,
+        local_sender(proxy=proxy.origin, ca_file=authority.file) as sender,
+    ):
+        assert await sender.send(to("https://a.example/")) == DELIVERED
+        assert (await sender.send(to("https://a.example/"))).ours
+    assert (receiver.connections, len(receiver.requests)) == (1, 2)
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:9/", "https://127.0.0.1:9/"])

@@ -365,7 +365,7 @@ class Pool:
         self.open.add(connection)
 
     def release(self, connection: Pooled) -> None:
-        """Keep a connection for reuse, unless it is too old or its origin sends extra responses."""
+        """Keep a connection for reuse, unless it is too old or reuse is unsafe for its origin."""
         self._unlist(connection)
         if not self._may_reuse(connection.origin) or time.monotonic() - connection.opened_s >= MAX_AGE_S:
             connection.close()
@@ -388,6 +388,10 @@ class Pool:
             _log.warning("extra_response", tenant=origin.tenant, **connection.last_push, advice=advice)
 
     def _may_reuse(self, origin: Origin) -> bool:
+        if self.proxy and not origin.tls:
+            # Tinyproxy parses only the first request, and would pass our login in a later one to the receiver.
+            # It also removes the receiver's `Connection: close`.
+            return False
         return self._size > 0 and not self._no_reuse.peek(origin._replace(address=None))
 
     def remove(self, connection: Pooled) -> None:

@@ -21,11 +21,10 @@ _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egre
 # The errors of X-Squid-Error and of Proxy-Status (RFC 9209).
 _DENIAL = re.compile("ERR_ACCESS_DENIED|Access Denied")
 _DNS_ERROR = re.compile("ERR_DNS_FAIL|dns_")
-_NO_DESTINATION = re.compile("ERR_CANNOT_FORWARD|ERR_READ_ERROR 0")  # Some versions of Squid, after a failed lookup.
 _TLS_ERROR = re.compile("ERR_SECURE_CONNECT_FAIL|tls_")
 _OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|connection_limit|.*_ip_prohibited")
 _ROUTE_ERROR = re.compile("ERR_CONNECT_FAIL (101|113)|destination_ip_unroutable")  # ENETUNREACH, EHOSTUNREACH
-_CONNECT_ERROR = re.compile("ERR_(CONNECT_FAIL|CANNOT_FORWARD)|connection_(refused|timeout)|destination_")
+_CONNECT_ERROR = re.compile("ERR_CONNECT_FAIL|connection_(refused|timeout)|destination_")
 _TRANSFER_ERROR = re.compile("ERR_(READ|WRITE|ZERO_SIZE)_|connection_(terminated|read|write)|http_response_timeout")
 UNREACHABLE_STATUSES = {500, 502, 503, 504}  # Tinyproxy reports a refused connection with 500.
 
@@ -71,7 +70,11 @@ def _is_denied_by_squid(response: Response) -> bool:
 
 def _find_own_fault(error: str, status: int, origin: Origin) -> ProxyFailed | None:
     """Return the fault that an error of X-Squid-Error or Proxy-Status describes, unless it is the receiver's."""
-    if _DNS_ERROR.match(error) or (origin.address is None and _NO_DESTINATION.match(error)):
+    is_name = origin.address is None  # After a failed lookup, Squid's error depends on its version.
+    if error.startswith("ERR_CANNOT_FORWARD"):
+        failure = ProxyLookupFailed if is_name else ProxyFailed
+        return failure("The proxy finds no way to the receiver. Check its upstream proxy and its name servers.")
+    if _DNS_ERROR.match(error) or (is_name and error.startswith("ERR_READ_ERROR 0")):
         return ProxyLookupFailed("The proxy cannot resolve the receiver. Check the URL and the proxy's name servers.")
     if _TLS_ERROR.match(error):  # The proxy does not say whether it lacks the certificate's authority.
         return ProxyFailed("The proxy's TLS handshake failed. Check the receiver's certificate and the proxy's log.")
