@@ -44,6 +44,11 @@ def test_every_page_needs_a_session(site: ConsoleSite, sample: Tenant):
             assert Visitor(site.url, cookie).get(page).headers["Location"] == f"/sign-in#{page}"
 
 
+def test_a_form_without_a_session_is_not_reopened_after_signing_in(site: ConsoleSite, sample: Tenant):
+    for path in ("/sign-out", sample.base + RETIRE):
+        assert Visitor(site.url).post(path).headers["Location"] == "/sign-in"
+
+
 def test_a_strangers_connections_keep_nobody_out(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.http.server.MAX_CONSOLE_CONNECTIONS", 4)
     monkeypatch.setattr("postseal.http.server.EVICTABLE_S", 600.0)

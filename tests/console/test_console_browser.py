@@ -634,6 +634,24 @@ def test_a_link_from_another_site_reaches_its_page(page: Page, sample: Tenant, m
     expect(page.locator("tbody .name")).to_have_text(["valve"])
 
 
+@pytest.mark.parametrize("has_link", [False, True], ids=["credential", "link"])
+def test_signing_in_opens_the_requested_page_once(page: Page, site: ConsoleSite, sample: Tenant, *, has_link: bool):
+    page.context.clear_cookies()
+    page.goto(sample.base + "devices?status=silent", wait_until="networkidle")
+    if has_link:
+        page.evaluate("sessionStorage.clear()")  # A link usually opens in a new tab.
+        page.goto(site.link(sample.name), wait_until="commit")
+        page.wait_for_selector("#with-link")
+    else:
+        page.locator("#secret").fill(issue(site.access, sample.name, None, ["apollo"], "operator").reveal())
+    try:
+        page.get_by_role("button").click()
+        expect(page.locator("tbody .name")).to_have_text(["valve"])
+        assert page.evaluate("localStorage.requested") is None
+    finally:
+        page.context.clear_cookies()
+
+
 def test_sign_out_and_in_by_keyboard(page: Page, tenant: Tenant):
     page.goto("/")
     follow(page, page.get_by_role("button", name="Sign out"))

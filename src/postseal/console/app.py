@@ -149,6 +149,8 @@ class Console:
         if request.caller and not (visit or is_sign_in):  # Tells the script whether another tab has signed in.
             page.variables["csrf"] = csrf_token(_cookie(request))
         if page.reason is Reason.UNAUTHENTICATED and not is_sign_in:
+            if request.scope["method"] == "POST":  # Only a page is opened again after signing in.
+                return redirect("/sign-in")
             address = f"{quote(request.scope['path'])}?{quote(request.scope['query_string'], safe='%&=+')}"
             return redirect(f"/sign-in#{address.removesuffix('?')}")
         return self._respond(request, page, visit, error)

@@ -4,6 +4,7 @@ const REFRESH_MS = 3000;
 const REFRESH_TIMEOUT_MS = 20000;
 const SLOW_MS = 10000;
 const TOAST_MS = 6000;
+const REQUESTED_PAGE_MS = 15 * 60 * 1000;
 const NO_RESPONSE = "The service did not respond, or a proxy refused the request.";
 const STILL_WAITING = "The service has not responded yet. This page keeps waiting.";
 const SIGNED_OUT = "Your session has ended. Copy your input, reload the page, and check the state.";
@@ -251,10 +252,21 @@ async function prepareSignIn() {
     history.replaceState(null, "", location.pathname);
     const hasSession = (await fetch("/-/-/projects", { redirect: "manual" })).ok;
     if (hasSession) location.replace(location.origin + fragment);
+    // All tabs share `localStorage`, and a one-time link usually opens in a new tab.
+    else localStorage.requested = JSON.stringify({ path: fragment, atMs: Date.now() });
   }
+}
+
+// Signing in leads to the start page. Continue to the page that needed the session, unless that was long ago.
+function openRequestedPage() {
+  const { path, atMs } = JSON.parse(localStorage.requested);
+  delete localStorage.requested;
+  if (path !== "/" && Date.now() - atMs < REQUESTED_PAGE_MS) location.replace(location.origin + path);
 }
 
 if ($("#secret")) {
   addEventListener("hashchange", prepareSignIn);
   prepareSignIn();
+} else if ($(".account") && localStorage.requested) {
+  openRequestedPage();
 }
