@@ -26,6 +26,8 @@ from postseal.errors import Unavailable
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 IPV4_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8))
 """::ffff:0:0/96, and a translator's 64:ff9b::/96 (RFC 6052). The last four bytes are an IPv4 address."""
+LOCAL_NAT64_PREFIX = b"\x00\x64\xff\x9b\x00\x01"
+"""64:ff9b:1::/48 (RFC 8215). The translator's operator chooses which bytes are the IPv4 address."""
 
 MAX_KEYS = 100_000
 """Buckets per limiter. Evicting the least recently used bucket grants its key one extra burst."""
@@ -404,6 +406,8 @@ def peer_key(address: str) -> str:
         return address
     if packed.startswith(IPV4_PREFIXES):
         return socket.inet_ntoa(packed[-4:])
+    if packed.startswith(LOCAL_NAT64_PREFIX):
+        return socket.inet_ntop(socket.AF_INET6, packed)
     return f"{socket.inet_ntop(socket.AF_INET6, packed[:8] + bytes(8))}/64"
 
 

@@ -251,6 +251,12 @@ def test_ipv4_peers_behind_an_ipv6_prefix_have_separate_limits(prefix: str) -> N
     assert peer_key(f"{prefix}203.0.113.1") == "203.0.113.1"
 
 
+@pytest.mark.parametrize("form", ["64:ff9b:1::cb00:710{}", "64:ff9b:1:cb00:71:{}00::", "64:ff9b:1:7:cb:71:{}00:0"])
+def test_peers_behind_a_local_translator_have_separate_limits(form: str) -> None:
+    """The forms embed 203.0.113.x after a prefix of 96, 48 and 64 bits."""
+    assert peer_key(form.format(1)) != peer_key(form.format(2))
+
+
 def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:
     assert {publisher.send().status for _ in range(12)} == {201}
     repeated = delivery()
