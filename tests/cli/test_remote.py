@@ -22,7 +22,7 @@ from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant, signing_key
 from postseal.cli import operations
 from postseal.database.access import DISK_FULL, UNSAFE_WRITE, Access, WriteGate
-from postseal.errors import PARTLY_DONE, AdminError, Reason, StartupError, Unavailable
+from postseal.errors import PARTLY_DONE, AdminError, DatabaseBusy, Reason, StartupError, Unavailable
 from postseal.registry.operation import Operator
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -504,6 +504,22 @@ def test_the_repeat_of_an_interrupted_retirement_warns_of_lost_events(
         assert local("device", "retire", tenant, "d1").code == 1
     ran = remote("device", "retire", tenant, "d1")
     assert (ran.code, "a retired device cannot resend them" in ran.err) == (int(not has_commands), True)
+
+
+@pytest.mark.parametrize("step", ["pending.cancel", "retirement.FIND_RECENT_ROLLBACK"])
+def test_a_timeout_after_a_retirement_does_not_keep_other_devices_active(
+    local: Cli, remote: Cli, tenant: str, send: tuple[str, ...], shared_access: Access, step: str
+) -> None:
+    enrol(shared_access, "d2", tenant=tenant)
+    assert remote(*send).code == 0
+    timeout = "DO $$ BEGIN RAISE lock_not_available; END $$"
+    with pytest.MonkeyPatch.context() as patch:
+        failure = Mock(side_effect=DatabaseBusy("timed out")) if step == "pending.cancel" else timeout
+        patch.setattr(f"postseal.delivery.{step}", failure)
+        ran = local("device", "retire", tenant, "d1", "d2")
+    assert (ran.code, ran.out.count("retired")) == (0, 2), ran.err
+    assert "device d1 may still have queued commands, because the database is busy" in ran.err
+    assert local("device", "retire", tenant, "d1").code == 0
 
 
 def test_a_bulk_revocation_that_fails_prints_the_warnings_of_its_committed_part(

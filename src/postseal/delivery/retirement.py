@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from postseal.delivery import pending
 from postseal.delivery.intents import IntentFilter, cancel_all_intents
-from postseal.errors import AdminError, Reason, WritesRefused
+from postseal.errors import AdminError, DatabaseBusy, Reason, WritesRefused
 from postseal.registry import feed
 from postseal.registry.devices import DeviceName, lock_with_streams
 from postseal.registry.operation import Operator, operation
@@ -19,8 +19,7 @@ ROLLBACK_WARNING: Final = (
     "`postseal device sync` on the device, then enrol it under a new name if events stay pending"
 )
 QUEUE_WARNING: Final = (
-    "device {} may still have queued commands, because the database's disk is almost full: "
-    "free some space, then retire the device again to cancel them"
+    "device {} may still have queued commands, because {}, then retire the device again to cancel them"
 )
 
 # The inner ORDER BY sorts the stream ids, so the destinations are locked in that order.
@@ -82,17 +81,21 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     Its new envelopes are refused, its pull destinations are disabled, and its id cannot be reused. Its queued commands
     and its intents are cancelled. Its credential stays valid, so duplicates are still acknowledged. Events that
     wait behind a gap enter the feed. Repeat an interrupted call, which may have retired only some of its streams.
-    Also repeat a call that warns of an almost full disk. Repeating a completed call is a `conflict`.
+    Also repeat a call that warns of queued commands. Repeating a completed call is a `conflict`.
     """
     while (retired := await operator.transact(_retire, request)) is None:
         pass
     has_changed, destinations = retired
-    # A repeat warns too, because the call that retired the device may have failed after its first commit.
-    has_rolled_back = await operator.transact(Operator.execute, FIND_RECENT_ROLLBACK)
-    try:
+    has_rolled_back = False
+    try:  # The device is retired now. An error would stop `device retire` before the remaining devices.
+        # A repeat warns too, because the call that retired the device may have failed after its first commit.
+        has_rolled_back = await operator.transact(Operator.execute, FIND_RECENT_ROLLBACK)
         has_changed |= await _cancel_queue(operator, request, destinations)
-    except WritesRefused:  # An error would stop `device retire` before the remaining devices.
-        operator.warnings.add(QUEUE_WARNING.format(request.device))
+    except WritesRefused:
+        cause = "the database's disk is almost full: free some space"
+        operator.warnings.add(QUEUE_WARNING.format(request.device, cause))
+    except DatabaseBusy:
+        operator.warnings.add(QUEUE_WARNING.format(request.device, "the database is busy: wait"))
     else:
         if not has_changed:
             advice = ROLLBACK_WARNING if has_rolled_back else "nothing is left to do"
@@ -138,7 +141,7 @@ async def _release_events(operator: Operator, streams: list[Stream]) -> None:
 
 
 async def _cancel_queue(operator: Operator, request: DeviceName, destinations: list[_Destination]) -> bool:
-    """Cancel a retired device's commands and intents, and return whether it had any. Raises WritesRefused.
+    """Cancel a retired device's commands and intents, and return whether it had any. Raises Unavailable.
 
     A long queue must not delay the retirement, so it has its own batches. Nothing enters the queue in the meantime.
     """
