@@ -126,6 +126,8 @@ class Refusal(Struct, frozen=True, gc=False):
     """For logging. None if the envelope was refused before its identity was known."""
     is_fenced: bool = False
     """Whether the tenant is not active in this cell, so that a retry here cannot succeed."""
+    is_write_refused: bool = False
+    """Whether WritesRefused caused `unavailable`."""
     why: str = ""
     """For logging. The cause of `unavailable`, if `detail` does not name it."""
     is_excess: bool = False
@@ -134,7 +136,13 @@ class Refusal(Struct, frozen=True, gc=False):
     def with_cause(self, error: Exception) -> Refusal:
         """Add the cause of `unavailable`. Only a limit raises Refused with that reason."""
         if isinstance(error, Unavailable):
-            return replace(self, why=error.for_log or str(error), is_excess=error.is_excess, is_fenced=error.is_fenced)
+            return replace(
+                self,
+                why=error.for_log or str(error),
+                is_excess=error.is_excess,
+                is_fenced=error.is_fenced,
+                is_write_refused=isinstance(error, WritesRefused),
+            )
         return replace(self, is_excess=isinstance(error, Refused))
 
 

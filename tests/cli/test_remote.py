@@ -21,7 +21,7 @@ from device.hostile import answer, between, forward, listening, problem, respond
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant, signing_key
 from postseal.cli import operations
-from postseal.database.access import DISK_FULL, UNSAFE_WRITE, Access, WriteGate
+from postseal.database.access import Access, WriteGate
 from postseal.errors import PARTLY_DONE, AdminError, DatabaseBusy, Reason, StartupError, Unavailable
 from postseal.registry.operation import Operator
 from postseal.service.compose import running_service
@@ -912,24 +912,28 @@ def test_a_bulk_change_that_a_move_ends_may_be_partly_done(cli: Cli, monkeypatch
     assert why.endswith(f"new cell. {PARTLY_DONE}\n")
 
 
-@pytest.mark.parametrize("blocker", [DISK_FULL, UNSAFE_WRITE], ids=["low disk", "not durable"])
 @pytest.mark.parametrize(
-    ("line", "advice"),
+    ("line", "note", "advice"),
     [
-        ("dead-letter dismiss --all --yes", f". {PARTLY_DONE}"),
-        ("device invite acme d9 --project apollo", ""),
-        ("command send acme apollo d1 note --idempotency-key k", ". Repeat the command only with --idempotency-key k"),
+        ("dead-letter dismiss --all --yes", "", PARTLY_DONE),
+        ("dead-letter dismiss --all --yes", PARTLY_DONE, PARTLY_DONE),
+        ("device invite acme d9 --project apollo", "", ""),
+        (
+            "command send acme apollo d1 note --idempotency-key k",
+            "",
+            "Repeat the command only with --idempotency-key k",
+        ),
     ],
-    ids=["bulk", "atomic", "with a key"],
+    ids=["bulk", "bulk that has begun", "atomic", "with a key"],
 )
 def test_a_refused_write_has_no_unknown_outcome(
-    cli: Cli, monkeypatch: pytest.MonkeyPatch, blocker: str, line: str, advice: str
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, line: str, note: str, advice: str
 ) -> None:
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", generate_credential().reveal())
-    refusal = answer("503 Service Unavailable", problem("unavailable", retryable=True, detail=blocker))
-    with listening(responding(refusal)) as port:
+    refusal = problem("unavailable", retryable=True, detail=f"other wording. {note}".rstrip(". "), writesRefused=True)
+    with listening(responding(answer("503 Service Unavailable", refusal))) as port:
         why = cli(*line.split(), "--url", f"http://127.0.0.1:{port}").why
-    assert why.endswith(f"{blocker}{advice}\n")
+    assert why.endswith(f"other wording. {advice}".rstrip(". ") + "\n")
 
 
 @pytest.mark.parametrize("detail", ["timed out", f"timed out. {PARTLY_DONE}"])

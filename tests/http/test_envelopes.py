@@ -95,6 +95,7 @@ def test_full_database_gets_503_before_authentication(site: Site, monkeypatch: p
         for credential in (None, site.device.token.reveal()):
             answer = full.ask(post(credential, b"x" * 9000))
             assert (answer.status, answer.reason) == (503, "unavailable")
+            assert answer.document["writesRefused"] is True
             assert site.audits(answer.document["correlationId"]) == []
 
 

@@ -29,7 +29,8 @@ def test_every_outcome_has_a_status() -> None:
 @pytest.mark.parametrize(("retry_after_s", "field"), [(0.0, b"1"), (0.2, b"1"), (1.0, b"1"), (1.01, b"2"), (7.5, b"8")])
 def test_retry_after_is_rounded_up_to_at_least_one_second(retry_after_s: float, field: bytes) -> None:
     quota = Quota(granted=False, limit=10_000, remaining=0, retry_after_s=retry_after_s, window_s=5.0)
-    answer = responses.from_refused(RateLimited(Reason.SYNC_RATE_LIMITED, quota, CORRELATION_ID), CORRELATION_ID)
+    limited = RateLimited(Reason.SYNC_RATE_LIMITED, quota, CORRELATION_ID)
+    answer = responses.from_refused(limited, Refusal(limited.reason, CORRELATION_ID))
     headers = dict(answer.headers)
     assert headers[b"retry-after"] == field
     assert headers[b"ratelimit-policy"] == b'"sync";q=10000;w=5'

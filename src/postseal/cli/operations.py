@@ -33,7 +33,7 @@ from postseal.cli.output import (
     text,
 )
 from postseal.cli.parsing import Between, Command, Parameter, UsageError, flag
-from postseal.database.access import DISK_FULL, UNSAFE_WRITE, Access, WriteGate
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
 from postseal.errors import (
     PARTLY_DONE,
@@ -44,6 +44,7 @@ from postseal.errors import (
     Refused,
     StartupError,
     Unavailable,
+    WritesRefused,
     plain_rule,
 )
 from postseal.process import explaining_forced_exit, explaining_interruption, run_until_signal
@@ -617,10 +618,11 @@ class RemoteService:
             return self._transport.call(method, path, result_type, headers=self._headers, retries=False, **arguments)
         except Refused as error:
             raise AdminError(error.reason, error.detail or error.reason) from None
+        except WritesRefused as error:
+            raise RemoteUnavailable(str(error).removesuffix(f". {PARTLY_DONE}") + if_refused, 0) from None
         except Unavailable as error:
-            blocker = next((each for each in (DISK_FULL, UNSAFE_WRITE) if each in str(error)), None)
-            refusal = USE_NEW_CELL if error.is_fenced else blocker
-            raise RemoteUnavailable(refusal + if_refused if refusal else str(error), error.retry_after_s) from None
+            message = USE_NEW_CELL + if_refused if error.is_fenced else str(error)
+            raise RemoteUnavailable(message, error.retry_after_s) from None
 
 
 def _encode(operation: AnyOperation, request: Request) -> tuple[str, dict[str, Any]]:

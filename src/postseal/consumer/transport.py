@@ -24,7 +24,7 @@ from postseal.device.logs import get_logger
 from postseal.device.network.connection import TlsCache
 from postseal.device.network.failover import MAX_ADDRESSES, LastResponse
 from postseal.device.network.http import Backoff, HttpClient, Session, is_allowed_url
-from postseal.device.network.responses import ForeignResponse, Response, Throttled, read_retry_after_s
+from postseal.device.network.responses import ForeignResponse, Response, Throttled, printable, read_retry_after_s
 from postseal.errors import (
     INVALID_JSON,
     RETRIES,
@@ -33,6 +33,7 @@ from postseal.errors import (
     RequestLost,
     Unavailable,
     Unreachable,
+    WritesRefused,
     require_seconds,
     require_type,
 )
@@ -154,7 +155,7 @@ class Transport:
         self._client.close()
 
     @hides_locals
-    def call[T](
+    def call[T](  # noqa: PLR0915 - one retry loop that reads in order
         self,
         method: str,
         path: str,
@@ -182,6 +183,7 @@ class Transport:
         Raises Refused if a retry cannot help or a destination is full.
         Raises Unavailable once the request has failed for `retry_for_s` seconds.
         Their messages end with `if_unknown` if an attempt may have taken effect.
+        Without `retries`, raises WritesRefused if the service refuses writes.
         """
         body, fields = None, {"Authorization": self._authorization, **(headers or {})}
         if document is not None:
@@ -213,6 +215,8 @@ class Transport:
                 # A full queue empties only when its device returns. Waiting would delay the calls for other devices.
                 if not (problem.retryable or is_temporary) or problem.reason == Reason.DESTINATION_FULL:
                     raise _refusal(problem.reason, problem.detail, doubt)
+                if problem.writes_refused and not retries:
+                    raise WritesRefused(printable(problem.detail))
                 reason, is_fenced = problem.reason, problem.tenant_fenced
                 detail = problem.detail and f" ({problem.detail.rstrip('.')})"
                 advice = BODY_ADVICE if reason in BODY_FAULTS else ""

@@ -217,7 +217,7 @@ class App:
             self.refusals.note(refusal, caller, request.peer, request.credential)
         else:
             self.refusals.audit(refusal, caller, request.peer, request.path.get("project"), request.action)
-        return responses.from_refused(refused, correlation_id, *headers, is_fenced=refusal.is_fenced)
+        return responses.from_refused(refused, refusal, *headers)
 
     def _match(self, request: Request) -> dict[str, Handler]:
         """Set the request's path parameters and return the path's handlers by method."""

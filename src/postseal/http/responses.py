@@ -111,6 +111,7 @@ class Problem(Struct, frozen=True, rename="camel"):
     contiguous_through: int | UnsetType = UNSET
     highest: int | UnsetType = UNSET
     tenant_fenced: bool | UnsetType = UNSET
+    writes_refused: bool | UnsetType = UNSET
 
 
 class Response(Struct, frozen=True):
@@ -148,6 +149,7 @@ def problem(refusal: Refusal, status: int | None = None) -> Problem:
         UNSET if refusal.contiguous is None else refusal.contiguous,
         UNSET if refusal.highest is None else refusal.highest,
         refusal.is_fenced or UNSET,
+        refusal.is_write_refused or UNSET,
     )
 
 
@@ -171,10 +173,10 @@ def from_refusal(refusal: Refusal, *headers: Header, status: int | None = None) 
     return Response(body.status, fields, msgspec.json.encode(body))
 
 
-def from_refused(refused: Refused, correlation_id: bytes, *headers: Header, is_fenced: bool = False) -> Response:
-    """Build the error response for an exception, with rate limit headers where they apply."""
-    highest = refused.highest if isinstance(refused, ClaimRepeated) else None
-    refusal = Refusal(refused.reason, correlation_id, refused.detail, highest=highest, is_fenced=is_fenced)
+def from_refused(refused: Refused, refusal: Refusal, *headers: Header) -> Response:
+    """Like `from_refusal`, and add what only the exception knows, such as its rate limit."""
+    if isinstance(refused, ClaimRepeated):
+        refusal = msgspec.structs.replace(refusal, highest=refused.highest)
     if isinstance(refused, RateLimited):
         name = b"peer" if refused.reason is Reason.PEER_RATE_LIMITED else b"sync"
         headers += _rate_limit(name, refused.quota)

@@ -671,7 +671,7 @@ class HttpConnection(asyncio.BufferedProtocol):
                 correlation_id = new_correlation_id()
                 refusal = Refusal(error.reason, correlation_id, error.detail).with_cause(error)
                 self._guard.app.refusals.note(refusal, None, self.peer)
-                response = responses.from_refused(error, correlation_id)
+                response = responses.from_refused(error, refusal)
             line = f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}".encode()
             self.write(b"\r\n".join([line, *map(b": ".join, _headers(response, is_last=True)), b"", response.body]))
         self.close()

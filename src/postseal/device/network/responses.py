@@ -43,6 +43,7 @@ class _Problem(msgspec.Struct, frozen=True, rename="camel"):
     highest: Unsigned = 0
     detail: str = ""
     tenant_fenced: bool = False
+    writes_refused: bool = False
 
 
 @dataclass(frozen=True, slots=True)
