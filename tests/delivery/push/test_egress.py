@@ -185,8 +185,9 @@ async def test_slow_lookup_of_the_proxy_is_no_connect_timeout(authority: Authori
 
 
 @pytest.mark.parametrize(("resolves", "code"), [(True, Code.DNS_FAILED), (False, Code.CONNECT_FAILED)])
-async def test_squid_without_a_next_hop_costs_no_attempt(resolves: bool, code: Code):
-    async with receiving(response(500, "X-Squid-Error: ERR_CANNOT_FORWARD 0")) as proxy:
+@pytest.mark.parametrize("error", ["ERR_CANNOT_FORWARD", "ERR_READ_ERROR"])
+async def test_squid_without_a_next_hop_costs_no_attempt(resolves: bool, code: Code, error: str):
+    async with receiving(response(500, f"X-Squid-Error: {error} 0")) as proxy:
         result = await push("https://a.example/", proxy=proxy.origin, proxy_resolves=resolves)
     assert (result.code, result.ours) == (code, True)
     assert "upstream proxy" in str(result.advice)

@@ -21,6 +21,7 @@ _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egre
 # The errors of X-Squid-Error and of Proxy-Status (RFC 9209).
 _DENIAL = re.compile("ERR_ACCESS_DENIED|Access Denied")
 _DNS_ERROR = re.compile("ERR_DNS_FAIL|dns_")
+_NO_NEXT_HOP = re.compile("ERR_CANNOT_FORWARD|ERR_READ_ERROR 0")  # After a failed lookup, or a dead upstream proxy.
 _TLS_ERROR = re.compile("ERR_SECURE_CONNECT_FAIL|tls_")
 _OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|connection_limit|.*_ip_prohibited")
 _ROUTE_ERROR = re.compile("ERR_CONNECT_FAIL (101|113)|destination_ip_unroutable")  # ENETUNREACH, EHOSTUNREACH
@@ -70,11 +71,10 @@ def _is_denied_by_squid(response: Response) -> bool:
 
 def _find_own_fault(error: str, status: int, origin: Origin) -> ProxyFailed | None:
     """Return the fault that an error of X-Squid-Error or Proxy-Status describes, unless it is the receiver's."""
-    is_name = origin.address is None  # After a failed lookup, Squid's error depends on its version.
-    if error.startswith("ERR_CANNOT_FORWARD"):
-        failure = ProxyLookupFailed if is_name else ProxyFailed
-        return failure("The proxy finds no way to the receiver. Check its upstream proxy and its name servers.")
-    if _DNS_ERROR.match(error) or (is_name and error.startswith("ERR_READ_ERROR 0")):
+    if _NO_NEXT_HOP.match(error):
+        failure = ProxyFailed if origin.address else ProxyLookupFailed
+        return failure("The proxy cannot forward the push. Check the URL, its upstream proxy and its name servers.")
+    if _DNS_ERROR.match(error):
         return ProxyLookupFailed("The proxy cannot resolve the receiver. Check the URL and the proxy's name servers.")
     if _TLS_ERROR.match(error):  # The proxy does not say whether it lacks the certificate's authority.
         return ProxyFailed("The proxy's TLS handshake failed. Check the receiver's certificate and the proxy's log.")
