@@ -7,6 +7,7 @@ from commanding import credential, echo, send
 from plane import PROJECT, Plane, beat
 
 from postseal.consumer import Commands
+from postseal.delivery.destinations import DestinationName, delete_destination
 from postseal.device import Device
 
 
@@ -97,4 +98,14 @@ def test_a_broadcast_and_its_repeat_name_unknown_devices(commands: Commands, cap
         assert commands.send_many(["sensor", "snesor"], "heartbeat", beat(1), idempotency_key="k").unknown == (
             "snesor",
         )
-    assert "retired devices, such as snesor" in caplog.text
+    assert "such as snesor" in caplog.text
+
+
+@pytest.mark.usefixtures("device")
+def test_a_broadcast_to_all_warns_of_a_device_without_a_destination(
+    plane: Plane, commands: Commands, caplog: pytest.LogCaptureFixture
+):
+    plane.operate(delete_destination, DestinationName(PROJECT, "sensor"))
+    sent = commands.send_all("heartbeat", beat(1))
+    assert "such as sensor" in caplog.text
+    assert commands.results(sent)["sensor"].code == "destination_unknown"

@@ -73,7 +73,7 @@ class CommandStatus(Struct, frozen=True, rename="camel"):
 
 
 class Broadcast(Struct, frozen=True, rename="camel"):
-    """A command that was accepted for a number of devices. `unknown` names up to 20 unknown or retired devices."""
+    """A command that was accepted for a number of devices. `unknown` names up to 20 devices that were skipped."""
 
     broadcast: str
     idempotency_key: str
@@ -267,19 +267,14 @@ class Commands:
     def send_many(
         self, devices: Iterable[str], kind: str, data: Data = None, **options: Unpack[CommandOptions]
     ) -> Broadcast:
-        """Send a command to each of these devices in one request. Logs a warning if a device does not exist."""
+        """Send a command to each of these devices in one request. Logs a warning if a device is skipped."""
         require_type(Iterable, "a list of names", devices=devices)
         names = [devices] if isinstance(devices, str) else list(devices)
-        sent = self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
-        if sent.unknown:
-            log.warning(
-                "postseal: the broadcast skipped unknown or retired devices, such as %s", ", ".join(sent.unknown)
-            )
-        return sent
+        return _warn_of_skipped(self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options))
 
     def send_all(self, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> Broadcast:
-        """Send a command to every device of the project."""
-        return self._post("/broadcasts", Broadcast, {"devices": "all", "kind": kind}, data, **options)
+        """Send a command to every device of the project. Logs a warning if a device is skipped."""
+        return _warn_of_skipped(self._post("/broadcasts", Broadcast, {"devices": "all", "kind": kind}, data, **options))
 
     def result(self, command: str, *, wait_s: float = 30.0) -> dict[str, Any] | None:
         """Wait up to `wait_s` seconds, rounded up, and return the value of the device's handler.
@@ -465,6 +460,13 @@ def _path_of(command: str) -> str:
         return f"/commands/{UUID(str(command))}"
     except ValueError:
         raise ValueError("The command's id is not a UUID. Pass the id that `send` returns.") from None
+
+
+def _warn_of_skipped(sent: Broadcast) -> Broadcast:
+    if sent.unknown:
+        problem = "the broadcast skipped devices that are unknown, retired or without a pull destination"
+        log.warning("postseal: %s, such as %s", problem, ", ".join(sent.unknown))
+    return sent
 
 
 def _path_of_broadcast(broadcast: Broadcast) -> str:

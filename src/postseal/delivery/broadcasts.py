@@ -51,7 +51,7 @@ DeviceList = Annotated[list[Id], Meta(min_length=1, max_length=MAX_LISTED)]
 class AcceptedBroadcast(Result):
     """A stored broadcast and its number of devices. `new` is false if an earlier request created it.
 
-    `unknown` has up to 20 listed names that have no pull destination in the project, or whose device is retired.
+    `unknown` has up to 20 names that have no pull destination in the project, or whose device is retired.
     They count in `devices`.
     """
 
@@ -76,6 +76,7 @@ FIND_BY_KEY: LiteralString = """
 SELECT broadcast::text, content_hash, devices, unknown[:20] FROM broadcasts
 WHERE tenant = %(tenant)s AND project = %(project)s AND idempotency_key = %(key)s
 """
+# For all devices, `streams` adds those without a pull destination. A join could compare all pairs of the two tables.
 INSERT_TARGETS: LiteralString = """
 WITH listed AS MATERIALIZED (
     SELECT w.name, d.stream
@@ -86,12 +87,16 @@ WITH listed AS MATERIALIZED (
         ORDER BY d.destination LIMIT 1
     ) AS d ON d.mode = 'pull' AND coalesce(d.disabled_reason, '') NOT IN ('retired', 'deleted')
     UNION ALL
-    SELECT destination, stream FROM destinations
-    WHERE %(is_for_all)s AND tenant = %(tenant)s AND project = %(project)s AND mode = 'pull'
-      AND coalesce(disabled_reason, '') NOT IN ('retired', 'deleted')
-      AND destination NOT IN (
-          SELECT device FROM devices WHERE tenant = %(tenant)s AND %(project)s = ANY (left_projects)
-      )
+    SELECT name, max(stream) FROM (
+        SELECT destination, stream FROM destinations
+        WHERE tenant = %(tenant)s AND project = %(project)s AND mode = 'pull'
+          AND coalesce(disabled_reason, '') NOT IN ('retired', 'deleted')
+        UNION ALL
+        SELECT producer, NULL FROM streams WHERE tenant = %(tenant)s AND project = %(project)s AND NOT retired
+    ) AS own (name, stream)
+    WHERE %(is_for_all)s
+      AND name NOT IN (SELECT device FROM devices WHERE tenant = %(tenant)s AND %(project)s = ANY (left_projects))
+    GROUP BY name
     LIMIT %(limit)s
 ), queued AS (
     INSERT INTO broadcast_queue (tenant, stream, number)
@@ -99,7 +104,7 @@ WITH listed AS MATERIALIZED (
 )
 UPDATE broadcasts
 SET kind = %(kind)s, devices = (SELECT count(*) FROM listed),
-    unknown = ARRAY(SELECT name FROM listed WHERE stream IS NULL)
+    unknown = ARRAY(SELECT name FROM listed WHERE stream IS NULL ORDER BY name)
 WHERE tenant = %(tenant)s AND number = %(number)s AND request IS NOT NULL
 RETURNING devices, unknown[:20], cardinality(unknown)
 """
@@ -208,7 +213,7 @@ class Broadcast(Result):
 
 
 FIND: LiteralString = """
-SELECT number, kind, idempotency_key, created_at, devices, unknown FROM broadcasts
+SELECT number, kind, idempotency_key, created_at, devices, unknown[:%s], cardinality(unknown) FROM broadcasts
 WHERE tenant = %s AND project = %s AND broadcast = %s
 """
 COUNT_STATES: LiteralString = """
@@ -241,7 +246,7 @@ ORDER BY r.stream LIMIT %(limit)s
 
 
 async def _find(connection: Connection, tenant: str, project: str, broadcast: str) -> tuple[Any, ...]:
-    row = await (await connection.execute(FIND, [tenant, project, broadcast])).fetchone()
+    row = await (await connection.execute(FIND, [MAX_REFUSALS_SHOWN, tenant, project, broadcast])).fetchone()
     if row is None:
         raise Refused(Reason.NOT_FOUND, NO_BROADCAST)
     return row
@@ -251,12 +256,12 @@ async def describe(
     connection: Connection, tenant: str, project: str, broadcast: str, charge: Callable[[float], None] = lambda _: None
 ) -> Broadcast:
     """Return the progress of a broadcast. Raises Refused (`not_found`)."""
-    number, kind, key, created_at, devices, unknown = await _find(connection, tenant, project, broadcast)
+    number, kind, key, created_at, devices, unknown, unknown_count = await _find(connection, tenant, project, broadcast)
     charge(devices / ROWS_PER_PERMIT)
     values = {"tenant": tenant, "number": number, "limit": MAX_REFUSALS_SHOWN}
     states = dict.fromkeys(("waiting", "refused", *map(str, State), "rejected", "replaced"), 0)
     states.update(await (await execute_indexed(connection, COUNT_STATES, values)).fetchall())
-    states["refused"] += len(unknown)
+    states["refused"] += unknown_count
     states["waiting"] = devices - sum(states.values())
     refused = [RefusedDevice(*row) for row in await (await connection.execute(LIST_REFUSED, values)).fetchall()]
     refused += [RefusedDevice(name, EnqueueCode.DESTINATION_UNKNOWN) for name in unknown]
@@ -324,9 +329,8 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
     if accepted.new and operator.gate.is_disk_low():
         operator.warnings.add(WAITS_FOR_SPACE)
     if accepted.unknown:
-        operator.warnings.add(
-            f"the broadcast skipped unknown or retired devices, such as {', '.join(accepted.unknown)}"
-        )
+        problem = "the broadcast skipped devices that are unknown, retired or without a pull destination"
+        operator.warnings.add(f"{problem}, such as {', '.join(accepted.unknown)}")
     if accepted.new and left:
         problem = f"some devices have left this project, such as {', '.join(left)}"
         operator.warnings.add(f"{problem}: their commands wait until you invite them again")

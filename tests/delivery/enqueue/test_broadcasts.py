@@ -669,6 +669,29 @@ async def test_a_deleted_or_retired_destination_is_unknown_at_once(outbox: Outbo
     assert (await send(outbox, "key", ["a", "b"])).unknown == ["a"]
 
 
+async def test_a_broadcast_to_all_reports_current_devices_without_a_pull_destination(
+    outbox: Outbox, devices: list[Destination], access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(broadcasts, "MAX_REFUSALS_SHOWN", 1)
+    for name in ("a", "b", "pushed", "left", "retired"):
+        enrol(access, name)
+    enrol(access, "of-beta", tenant="beta")
+    enrol(access, "of-zeus", project="zeus")
+    devices[0].disable("deleted")
+    for name in ("pushed", "no-device"):
+        new_destination(access, name)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE devices SET left_projects = ARRAY[%s] WHERE device = 'left'", [PROJECT])
+        owner.execute("UPDATE streams SET retired = true WHERE producer = 'retired'")
+    sent = await send(outbox, "command-1")
+    assert (sent.devices, sent.unknown) == (4, ["a", "pushed"])
+    await drain(outbox)
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        shown = await admin.transact(lambda c: broadcasts.describe(c, TENANT, PROJECT, sent.broadcast), tenant=TENANT)
+    assert {state: n for state, n in shown.states.items() if n} == {"refused": 2, "pending": 2}
+    assert shown.refused == [broadcasts.RefusedDevice("a", "destination_unknown")]
+
+
 @pytest.mark.usefixtures("devices")
 async def test_a_count_does_not_scan_the_broadcasts_for_each_destination(outbox: Outbox, access: Access):
     await send(outbox, "first")

@@ -473,8 +473,8 @@ GRANT SELECT (tenant, project, subscription, failing_since) ON webhooks TO {pref
 GRANT SELECT, UPDATE (batch_items, token, claimed_at, leased_until, batch, batch_end, retry_at, failures, failing_since,
     last_code, last_status, last_success_at, slowness, too_large_at, is_throttled, failed_position)
     ON webhooks TO {prefix}_delivery;
--- The pusher reads the feed and moves the cursor.
-GRANT SELECT (tenant, stream, producer) ON streams TO {prefix}_delivery;
+-- The pusher reads the feed and moves the cursor. A broadcast lists the current devices of a project.
+GRANT SELECT (tenant, stream, project, producer, retired) ON streams TO {prefix}_delivery;
 GRANT SELECT ON identities TO {prefix}_delivery;
 GRANT SELECT ON feeds TO {prefix}_delivery;
 GRANT SELECT ON feed_ranges TO {prefix}_delivery;
@@ -808,7 +808,7 @@ CREATE TABLE broadcasts (
     request         bytea,
     kind            text COLLATE "C" NOT NULL DEFAULT '',
     devices         integer NOT NULL DEFAULT 0,
-    -- The names in the request that are not devices of the project.
+    -- The addressed names that have no pull destination in the project, or whose device is retired.
     unknown         text[] NOT NULL DEFAULT ARRAY[]::text[],
     created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
     PRIMARY KEY (tenant, project, broadcast),
