@@ -24,6 +24,7 @@ from postseal.registry.credentials import (
 )
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
 from postseal.registry.enrolment import INSERT_STREAMS, Enrolled, add_key, enrol, find_tenant, recover_credential
+from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.registry.keys import KeysQuery, list_keys
 from postseal.registry.operation import Operator
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant
@@ -72,8 +73,8 @@ class Applicant:
         request: dict[str, Any] = {"public_key": self.public_key, **changes}
         if "proof" not in request:
             request["proof"] = self.proof(code)
-        database = self.operator.database
-        request["tenant"] = await find_tenant(database, code, request["public_key"], request["proof"], None)
+        database, name = self.operator.database, request.get("name")
+        request["tenant"] = await find_tenant(database, code, request["public_key"], request["proof"], name)
         return await enrol(
             database, code=code, credential_lifetime_s=LIFETIME_S, overlap_s=60, max_pending=MAX_PENDING, **request
         )
@@ -161,6 +162,22 @@ async def test_concurrent_enrolments_with_one_code_create_one_device(
     with as_owner(access) as owner:
         assert scalar(owner, "SELECT count(*) FROM credentials WHERE revoked_at IS NULL") == len(won)
         assert scalar(owner, "SELECT string_agg(keyid, ',') FROM keys") == won[0].keyid
+
+
+async def test_a_fleet_code_takes_no_name_that_a_push_destination_gets_meanwhile(
+    applicant: Applicant, access: Access
+) -> None:
+    """Both requests succeeded, and the device had no destination for its commands."""
+    created = await create_fleet_code(applicant.operator, NewFleetCode("kiosks", ["apollo", "gemini"], 1, None, 600))
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute(
+            "INSERT INTO destinations (tenant, project, destination, mode, url, max_pending)"
+            " VALUES ('acme', 'gemini', 'd1', 'push', 'https://example.net/', 1)"
+        )
+        enrolling = asyncio.create_task(applicant.assert_refused(created.code, name="d1"))
+        await until_async(lambda: enrolling.done() or waits_for_lock(access))
+    await enrolling
+    assert execute(access, "SELECT enrolled FROM fleet_codes") == [(0,)]
 
 
 async def test_adds_key_code_adds_a_key_and_projects(applicant: Applicant, access: Access) -> None:

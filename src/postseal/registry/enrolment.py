@@ -164,8 +164,8 @@ async def enrol(
     keyid, proof_hash = ed25519.thumbprint(public_key), hashlib.sha256(proof).digest()
 
     async def work(connection: Connection) -> Enrolled:
-        invitation_hash = hash_of_code
-        if name and code.startswith(FLEET_CODE_PREFIX):
+        invitation_hash, is_fleet = hash_of_code, code.startswith(FLEET_CODE_PREFIX)
+        if name and is_fleet:
             invitation_hash = await fleet_codes.invite(connection, hash_of_code, name) or _refuse()
         row = await (await connection.execute(LOCK_INVITATION, [invitation_hash])).fetchone()
         if row is None:
@@ -177,7 +177,10 @@ async def enrol(
             await _check_repeat(connection, invitation, keyid, proof_hash)
         else:
             on_register(projects)
-            await _register(connection, invitation, public_key, max_pending, overlap_s)
+            await _register(connection, invitation, public_key, overlap_s)
+            created = await connection.execute(INSERT_DESTINATIONS, (tenant, sorted({*projects}), device, max_pending))
+            if is_fleet and created.rowcount < len(projects):
+                _refuse()  # A push destination has taken the name since `fleet_codes.invite` found it free.
 
         # The credential covers only the invitation's projects. An earlier credential stays valid, or else a replayed
         # request could lock the device out.
@@ -194,10 +197,8 @@ async def enrol(
     return await database.transact(work, tenant=tenant)
 
 
-async def _register(
-    connection: Connection, invitation: Invitation, public_key: bytes, max_pending: int, overlap_s: int
-) -> None:
-    """Create the device, its key, and a stream and a pull destination in each project."""
+async def _register(connection: Connection, invitation: Invitation, public_key: bytes, overlap_s: int) -> None:
+    """Create the device, its key, and a stream in each project."""
     tenant, device, keyid = invitation.tenant, invitation.device, ed25519.thumbprint(public_key)
     if invitation.adds_key:
         if not await _lock_if_active(connection, tenant, device):
@@ -217,7 +218,6 @@ async def _register(
     elif await keys.count(connection, tenant, device) > MAX_KEYS:
         _refuse()
     await connection.execute(INSERT_STREAMS, (tenant, device, invitation.projects))
-    await connection.execute(INSERT_DESTINATIONS, (tenant, sorted(set(invitation.projects)), device, max_pending))
 
 
 async def _check_repeat(connection: Connection, invitation: Invitation, keyid: str, proof_hash: bytes) -> None:
