@@ -196,6 +196,7 @@ async def test_the_status_reports_alerts_that_cannot_be_signed(watched: Watched,
     watched.execute("UPDATE alert_entries SET fired_at = fired_at - interval '1 hour'")
     problem = str((await alerts.show_alert_status(watched.operator, Request())).problem)
     assert "signing key" in problem
+    assert f"at most {alerts.MAX_CHANGES}" in problem  # The backlog of a large incident looks the same.
     assert "check that `serve` runs" in problem  # A worker neither evaluates nor enqueues alerts.
 
 

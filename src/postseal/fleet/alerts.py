@@ -545,8 +545,10 @@ SELECT nullif(f.evaluated_at, '-infinity') AS evaluated_at, f.project, f.destina
     WHEN f.destination IS NOT NULL AND (
         SELECT coalesce(resolved_at, fired_at) < now() - interval '5 minutes' FROM alert_entries
         WHERE tenant = f.tenant AND position > f.pushed ORDER BY position LIMIT 1
-    ) THEN 'alerts have waited for over 5 minutes: check that `serve` runs, that it has the file of the tenant''s '
-           'signing key, and that the destination is not full. See `alerts_not_pushed` in the log of `serve`'
+    ) THEN 'alerts have waited for over 5 minutes. A large incident leaves a backlog, because each evaluation sends at '
+           'most ' || %(max_changes)s || ' alerts. If `waiting` does not fall, check that `serve` runs, that it has '
+           'the file of the tenant''s signing key, and that the destination is not full. See `alerts_not_pushed` in '
+           'the log of `serve`'
     WHEN coalesce(nullif(f.evaluated_at, '-infinity'), t.created_at)
          NOT BETWEEN now() - interval '10 minutes' AND now() + interval '10 minutes'
     THEN 'alerts have not been evaluated for over 10 minutes: check that `serve` runs and does not keep restarting'
@@ -565,7 +567,7 @@ WHERE t.tenant = %(tenant)s
 @operation("GET", "/v1/admin/alerts/status", command="alert status TENANT")
 async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
     """Show the last evaluation and the webhook."""
-    return next(iter(await operator.fetch(AlertStatus, SHOW_STATUS)), AlertStatus())
+    return next(iter(await operator.fetch(AlertStatus, SHOW_STATUS, max_changes=MAX_CHANGES)), AlertStatus())
 
 
 class AlertWebhook(Request):
