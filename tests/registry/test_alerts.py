@@ -89,6 +89,21 @@ async def test_a_vanished_problem_does_not_fire_beyond_the_limit_of_changes(
     assert await watched.evaluate(f"{RETURN}; {WAIT}") == []
 
 
+async def test_the_log_only_counts_most_alerts_of_a_large_incident(watched: Watched, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(alerts, "MAX_LOGGED", 1)
+    watched.add_devices(["second", "third"])
+    with capture_logs() as logged:
+        for statement in (CLONE, "UPDATE presence SET cloned_at = NULL", WAIT):
+            watched.execute(statement)
+            await watched.evaluator().once()
+    assert [(line["event"], line.get("firing"), line.get("resolved")) for line in logged] == [
+        ("alert_firing", None, None),
+        ("alerts_not_logged", 2, 0),
+        ("alert_resolved", None, None),
+        ("alerts_not_logged", 0, 2),
+    ]
+
+
 async def test_a_lasting_problem_is_neither_written_nor_locked(watched: Watched):
     await watched.evaluate(CLONE)
     with as_owner(watched.access) as owner:
@@ -293,16 +308,7 @@ async def test_the_status_names_the_rules_that_failed(watched: Watched, monkeypa
     assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
 
 
-async def test_logging_a_change_waits_for_the_tenants_turn(watched: Watched, monkeypatch: pytest.MonkeyPatch):
-    turns = record_turns(monkeypatch)
-    await watched.evaluator().once()
-    without_change = len(turns)
-    watched.execute(CLONE)
-    await watched.evaluator().once()
-    assert turns[without_change:] == ["acme"] * (without_change + 1)
-
-
-async def test_a_busy_tenant_logs_and_pushes_without_a_turn(watched: Watched, monkeypatch: pytest.MonkeyPatch):
+async def test_a_busy_tenant_pushes_without_a_turn(watched: Watched, monkeypatch: pytest.MonkeyPatch):
     """Two tenants that paused during their turns delayed the alerts of all others."""
     watched.watch("device_cloned", "no_progress")
     monkeypatch.setattr(alerts, "CONCURRENT_TURNS", 1)

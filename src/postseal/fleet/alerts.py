@@ -30,7 +30,7 @@ from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued
 from postseal.errors import AdminError, Reason
 from postseal.fleet import health
 from postseal.fleet.alert_rules import RULES, UNCLAIMED, AlertKind, Rule
-from postseal.limits import metered, pause_if_busy
+from postseal.limits import metered
 from postseal.logs import logging_errors
 from postseal.registry import signing_keys
 from postseal.registry.fields import Id, Limit, ProjectFilter, ProjectId, Request, Result, doc
@@ -55,7 +55,8 @@ SHORT_TURN_S: Final = 0.5
 """No sleep follows a shorter turn. It would delay the next tenant, and the pause between rounds limits the load."""
 CONCURRENT_TURNS: Final = 2
 """Per process. A turn is one step of a tenant's evaluation, such as applying one rule."""
-LOG_LINES_PER_STEP: Final = 50
+MAX_LOGGED: Final = 10
+"""Alerts per rule and evaluation. All tenants share the log, and a whole fleet can change at once."""
 HEAD_START_S: Final = 1.0
 """How long a process waits for a tenant's evaluation before it also starts the next tenant's."""
 ACCOUNT: Final = "service:alerts"
@@ -328,7 +329,7 @@ class Evaluator:
                 changes = await operator.transact(self._apply, rule)
             if not turn.has_succeeded:
                 failed_kinds.add(rule.kind.value)
-            await _log_changes(tenant, rule.kind, changes)
+            _log_changes(tenant, rule.kind, changes)
             await turn.rest()
 
         with logging_errors("alerts_not_evaluated", tenant=tenant):
@@ -407,16 +408,17 @@ async def _claim_tenant(operator: Operator, after: str) -> str | None:
     return claimed[0] if claimed else None
 
 
-async def _log_changes(tenant: str, kind: AlertKind, changes: list[_Change]) -> None:
-    """Log fired and resolved alerts. Logging pauses while the tenant is busy, so call this outside a turn."""
-    for index, change in enumerate(changes):
-        if index % LOG_LINES_PER_STEP == 0:  # A whole fleet can change at once.
-            await pause_if_busy(tenant)
+def _log_changes(tenant: str, kind: AlertKind, changes: list[_Change]) -> None:
+    """Log the first fired and resolved alerts, and count the rest."""
+    for change in changes[:MAX_LOGGED]:
         log = _log.bind(tenant=tenant, project=change.project, kind=kind, subject=change.subject)
         if change.is_firing:
             log.warning("alert_firing", detail=change.detail)
         else:
             log.info("alert_resolved")
+    if rest := changes[MAX_LOGGED:]:
+        firing = sum(change.is_firing for change in rest)
+        _log.warning("alerts_not_logged", tenant=tenant, kind=kind, firing=firing, resolved=len(rest) - firing)
 
 
 def _request(webhook: _Webhook, entry: AlertEntry) -> DeliveryRequest:
