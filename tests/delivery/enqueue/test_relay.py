@@ -210,6 +210,25 @@ async def test_refusals_are_logged_once_for_each_destination(
     assert named == [(destination.project, "north"), (destination.project, "south")]
 
 
+@pytest.mark.parametrize("event", ["intent_refused", "intent_abandoned"])
+async def test_intents_for_many_destinations_do_not_flood_the_log(
+    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch, event: str
+):
+    monkeypatch.setattr("postseal.delivery.relay._log", log := CapturingLogger())
+    monkeypatch.setattr("postseal.delivery.relay.MAX_LOGGED", 2)
+    monkeypatch.setattr(relay, "_log_throttle", Throttle(3_600))
+    if event == "intent_abandoned":
+        monkeypatch.setitem(MAX_TRIES, EnqueueCode.DESTINATION_UNKNOWN, 1)
+    new_destination(access, tenant="beta")
+    for tenant, names in ((destination.tenant, "abc"), (destination.tenant, "d"), ("beta", "a")):
+        for name in names:
+            insert_intent(access, tenant=tenant, destination=name)
+        await relay.once()
+    assert [(*call.args, call.kwargs["tenant"]) for call in log.calls] == [
+        (event, tenant) for tenant in (destination.tenant, destination.tenant, "beta")
+    ]
+
+
 async def test_intent_that_the_database_rejects_is_isolated(
     relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
