@@ -81,9 +81,10 @@ def test_the_configured_service_url_is_not_taken_for_a_receiver(
     assert on_database(*line.split(), "--url", "https://service.example/hook").text
 
 
-def test_the_credential_is_not_sent_to_a_receiver_under_test(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("command", ["destination test", "destination enable", "alert webhook", "webhook send-now"])
+def test_the_credential_is_not_sent_to_a_receiver(cli: Cli, monkeypatch: pytest.MonkeyPatch, command: str):
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", "secret")
-    ran = cli("destination", "test", "acme", "apollo", "orders", "--url", "http://127.0.0.1:1/hook")
+    ran = cli(*command.split(), "acme", "apollo", "orders", "--url", "http://127.0.0.1:1/hook")
     assert ran.code == 2
     assert "use --service-url" in ran.err
 

@@ -298,23 +298,37 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
             "--wait", "Wait for the result.", dest="wait_s", metavar="SECONDS", type=Between(1, MAX_INTEGER)
         )
     if any(usage.operation.paths for usage in usages):
-        names = "--service-url"
-        if "url" in options:
-            description = "Short for --webhook-url. Together with --webhook-url, short for --service-url."
-            yield Parameter("--url", description, dest="either_url", metavar="URL")
-        elif usages[0].operation.calls_receiver:
-            description = "Not allowed, because it could mean the receiver."
-            yield Parameter("--url", description, dest="either_url", metavar="URL", type=_refuse_receiver_url)
-        else:
-            names = "--url --service-url"
-        yield Parameter(names, "Use this service, not the database.", dest="service_url", metavar="URL")
-        description = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
-        yield Parameter("--credential-file", description, metavar="FILE", type=Path)
+        yield from _remote_parameters(usages[0].operation, has_url_field="url" in options)
+
+
+def _remote_parameters(operation: AnyOperation, *, has_url_field: bool) -> Iterator[Parameter]:
+    """Declare the options for a remote service. A receiver that is taken for it would get the operator's credential."""
+    names = "--service-url"
+    if has_url_field:
+        description = "Short for --webhook-url. Together with --webhook-url, short for --service-url."
+        yield Parameter("--url", description, dest="either_url", metavar="URL")
+    elif operation.calls_receiver:
+        description = "Not allowed, because it could mean the receiver."
+        yield Parameter("--url", description, dest="either_url", metavar="URL", type=_refuse_receiver_url)
+    elif {"webhook", "destination"} & set(operation.command.split()):
+        description = "Short for --service-url, for a URL without a path."
+        yield Parameter("--url", description, dest="service_url", metavar="URL", type=_refuse_url_with_path)
+    else:
+        names = "--url --service-url"
+    yield Parameter(names, "Use this service, not the database.", dest="service_url", metavar="URL")
+    description = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
+    yield Parameter("--credential-file", description, metavar="FILE", type=Path)
 
 
 def _refuse_receiver_url(_url: str) -> NoReturn:
-    """A receiver that is taken for the service would get the operator's credential."""
     raise ArgumentTypeError("the test uses the destination's own URL. To name the service, use --service-url")
+
+
+def _refuse_url_with_path(url: str) -> str:
+    """Most receivers have a path, and most services have none."""
+    if "/" in url.partition("//")[2].rstrip("/"):
+        raise ArgumentTypeError("this command takes no receiver's URL. To name the service, use --service-url")
+    return url
 
 
 def _describe(field: Field) -> tuple[str, dict[str, Any]]:
