@@ -1,12 +1,15 @@
 """Blocking calls from asyncio. Unlike tasks.py, this module needs no server dependency."""
 
-import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
+from typing import TYPE_CHECKING
 
 from postseal.errors import Unavailable
+
+if TYPE_CHECKING:
+    import asyncio
 
 
 def run_in_thread[T](work: Callable[[], T], *, daemon: bool = True) -> asyncio.Future[T]:
@@ -14,6 +17,8 @@ def run_in_thread[T](work: Callable[[], T], *, daemon: bool = True) -> asyncio.F
 
     Long requests would exhaust asyncio's executor and delay the exit.
     """
+    import asyncio  # noqa: PLC0415 - a device starts faster without it
+
     future = Future[T]()
     future.set_running_or_notify_cancel()
 

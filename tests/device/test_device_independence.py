@@ -807,6 +807,31 @@ def test_a_block_outlasts_a_lack_of_descriptors(plane: Plane, home: Path, *, end
     assert ("ulimit -n" in log, "internal error" in log) == (True, False), log
 
 
+LEAVES_WITHOUT_DESCRIPTORS = """
+import asyncio, resource, threading
+is_leaving, limits = threading.Event(), resource.getrlimit(resource.RLIMIT_NOFILE)
+async def restore():
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    print("the loop runs")
+async def main():
+    loop, has_started = asyncio.get_running_loop(), asyncio.Event()
+    def handle(_):
+        loop.call_soon_threadsafe(has_started.set)
+        is_leaving.wait()
+        asyncio.run_coroutine_threadsafe(restore(), loop).result()
+    async with Device(home).connected(handle):
+        await has_started.wait()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+        is_leaving.set()
+asyncio.run(main())
+"""
+
+
+def test_a_handler_can_use_the_event_loop_while_its_block_ends_without_descriptors(plane: Plane, home: Path):
+    plane.deliver("sensor")
+    assert "the loop runs" in run_program(home, LEAVES_WITHOUT_DESCRIPTORS, timeout=WAIT_LIMIT_S)
+
+
 def test_a_lack_of_descriptors_causes_only_short_pauses(home: Path):
     """Regression: a receiver paused for up to a minute, and meanwhile the status said that none was running."""
     error = file_error(home, "written", OSError(errno.EMFILE, "Too many open files"))

@@ -24,6 +24,7 @@ from postseal.device.storage.store import Store
 from postseal.device.system import forward_exit, is_interruption, start_timer
 from postseal.device.workers import Workers, log_internal
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Unavailable, Unreachable
+from postseal.threads import run_in_thread
 
 POLL_S: Final = 1.0  # How often a connected device looks for events from other processes.
 THREAD_POLL_S: Final = 0.005
@@ -60,10 +61,8 @@ class ConnectedBlock:
         import asyncio  # noqa: PLC0415 - a device starts faster without it
 
         try:
-            from postseal.threads import run_in_thread  # noqa: PLC0415 - the same
-
             stopped = run_in_thread(lambda: self.__exit__(error_type))
-        except Unavailable, OSError:  # No thread can start, or no descriptor is free for the import.
+        except Unavailable:  # No thread can start.
             self.__exit__(error_type)
             return
         # A cancelled scope of anyio cancels every await, so a single signal would abandon the handlers.
