@@ -239,7 +239,7 @@ def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: 
 
 
 def test_renewals_that_failed_in_an_outage_leave_the_status_when_it_ends(
-    device: Device, monkeypatch: pytest.MonkeyPatch
+    device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
     """Regression: after a wrong clock was corrected, the status showed its TLS error for another minute."""
     device._store.write("UPDATE device SET rotating = ?", device._keys.generate().keyid)
@@ -250,8 +250,10 @@ def test_renewals_that_failed_in_an_outage_leave_the_status_when_it_ends(
         with pytest.raises(Unreachable):
             device.sync(retry_for_s=0)
     assert problems(device).keys() >= {"renewal of the key", "renewal of the credential"}
+    caplog.set_level("INFO")
     assert device.sync().acknowledged == 1
     assert problems(device).keys() <= {"credential"}
+    assert "the renewal of the key will be retried" in caplog.text  # The old key is still needed.
 
 
 def test_a_renewal_that_is_no_longer_due_leaves_the_status(device: Device):

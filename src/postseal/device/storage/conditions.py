@@ -197,7 +197,8 @@ class Conditions:
             for other in filter(None, map(self.get, (*UPKEEP_SUBJECTS, *RENEWAL_SUBJECTS, "reporting"))):
                 # The upkeep repeats its requests only later. It then reports a failure that had another cause.
                 if other.code in {ended.code, "report_failed"} - {*KEY_CODES}:
-                    self.clear(other.subject)
+                    is_renewal = other.subject in RENEWAL_SUBJECTS
+                    self.clear(other.subject, f"the {other.subject} will be retried" if is_renewal else "")
         self._logged_s.pop(subject, None)
         self._booted_at_s.pop(subject, None)
         was_reported = self.logged.pop(subject, None) is not None  # A read-only disk has stored no file.
