@@ -139,6 +139,13 @@ async def test_the_proxys_error_shows_whether_the_receiver_may_have_the_request(
         assert (await push("http://127.0.0.1/", proxy=proxy.origin)).code is code
 
 
+async def test_a_success_that_squid_invents_for_another_protocol_is_no_delivery():
+    """Regression: behind Squid, every push to an SSH or TLS port counted as delivered."""
+    async with receiving(response(200, "X-Transformed-From: HTTP/0.9")) as proxy:
+        result = await push("http://127.0.0.1/", proxy=proxy.origin)
+    assert (result.code, result.ours) == (Code.ANSWER_INVALID, False)
+
+
 async def test_name_that_only_the_proxy_resolves():
     async with receiving(NO_CONTENT) as proxy:
         assert await push("http://unknown.example/", proxy=proxy.origin, proxy_resolves=True, allowed=()) == DELIVERED

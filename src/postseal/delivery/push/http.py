@@ -352,6 +352,8 @@ def _parse_url(url: str, allow_http: bool) -> tuple[Origin, str, str]:
 def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> AttemptResult:
     """Turn a response head into the result of an attempt. `now_s` is the local Unix time."""
     code = _CODE_BY_STATUS.get(status) or _CODE_BY_CLASS.get(status // 100, Code.ANSWER_INVALID)
+    if headers.get("x-transformed-from") == "HTTP/0.9":  # Squid gives status 200 to any bytes without a status line.
+        return AttemptResult(Code.ANSWER_INVALID, advice="The response is not HTTP. Check the URL and its port.")
     if code is None:
         return AttemptResult()
     date_s = _parse_date(headers.get("date", ""))
