@@ -327,7 +327,7 @@ def _refuse_receiver_url(_url: str) -> NoReturn:
 def _refuse_url_with_path(url: str) -> str:
     """Most receivers have a path, and most services have none."""
     if "/" in url.partition("//")[2].rstrip("/"):
-        raise ArgumentTypeError("this command takes no receiver's URL. To name the service, use --service-url")
+        raise ArgumentTypeError("a URL with a path may be a receiver's. To name the service, use --service-url")
     return url
 
 

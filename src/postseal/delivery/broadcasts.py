@@ -76,7 +76,7 @@ FIND_BY_KEY: LiteralString = """
 SELECT broadcast::text, content_hash, devices, unknown[:20] FROM broadcasts
 WHERE tenant = %(tenant)s AND project = %(project)s AND idempotency_key = %(key)s
 """
-# For all devices, `streams` adds those without a pull destination. A join could compare all pairs of the two tables.
+# `streams` adds the devices without a pull destination. This is a UNION, because a join could run as a nested loop.
 INSERT_TARGETS: LiteralString = """
 WITH listed AS MATERIALIZED (
     SELECT w.name, d.stream

@@ -19,7 +19,8 @@ ROLLBACK_WARNING: Final = (
     "`postseal device sync` on the device, then enrol it under a new name if events stay pending"
 )
 QUEUE_WARNING: Final = (
-    "device {} may still have queued commands, because {}, then retire the device again to cancel them"
+    "device {device} may still have queued commands, because {cause}: {remedy}, "
+    "then retire the device again to cancel them"
 )
 
 # The inner ORDER BY sorts the stream ids, so the destinations are locked in that order.
@@ -92,10 +93,10 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
         has_rolled_back = await operator.transact(Operator.execute, FIND_RECENT_ROLLBACK)
         has_changed |= await _cancel_queue(operator, request, destinations)
     except WritesRefused:
-        cause = "the database's disk is almost full: free some space"
-        operator.warnings.add(QUEUE_WARNING.format(request.device, cause))
+        cause = "the database's disk is almost full"
+        operator.warnings.add(QUEUE_WARNING.format(device=request.device, cause=cause, remedy="free some space"))
     except DatabaseBusy:
-        operator.warnings.add(QUEUE_WARNING.format(request.device, "the database is busy: wait"))
+        operator.warnings.add(QUEUE_WARNING.format(device=request.device, cause="the database is busy", remedy="wait"))
     else:
         if not has_changed:
             advice = ROLLBACK_WARNING if has_rolled_back else "nothing is left to do"

@@ -120,7 +120,7 @@ class KeyStore:
     def generating(self, is_recorded: Callable[[str], object]) -> Generator[SigningKey]:
         """Yield a new key for the block to record. If the block fails to do so, delete the key's file.
 
-        The caller must hold the `renewing` lock, and the block must not send the key to the service.
+        No other process may change the record meanwhile, and the block must not send the key to the service.
         """
         key = self.generate()
         try:

@@ -73,7 +73,7 @@ REPEAT_CHANGES = (
 )
 DEAD_ROWS = (
     "The failed copy still takes up space in the target, which can stop its other tenants. "
-    "To free it, add a few megabytes there, and run `VACUUM` as the database's owner."
+    "Free a few megabytes on the target's disk, then run `VACUUM` as the database's owner."
 )
 STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. " + END_IT
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
