@@ -100,7 +100,7 @@ WITH listed AS MATERIALIZED (
     LIMIT %(limit)s
 ), queued AS (
     INSERT INTO broadcast_queue (tenant, stream, number)
-    SELECT %(tenant)s, stream, %(number)s FROM listed WHERE stream IS NOT NULL
+    SELECT %(tenant)s, stream, %(number)s FROM listed WHERE stream IS NOT NULL ORDER BY stream
 )
 UPDATE broadcasts
 SET kind = %(kind)s, devices = (SELECT count(*) FROM listed),
