@@ -9,7 +9,7 @@ import pytest
 from fleet import enrol
 from postseal.database.access import Access
 from postseal.registry import kinds
-from postseal.registry.kind_schemas import infer_schema
+from postseal.registry.kind_schemas import SchemaError, infer_schema
 from ran import Cli
 
 
@@ -49,6 +49,11 @@ def test_infer_merges_examples_and_names_what_it_cannot_describe(cli: Cli):
     assert "#/properties/a/type" in cli("kind", "infer", '{"a": null}').why
     assert "--kind needs a lower-case name with a dot" in cli("kind", "infer", "{}", "--kind", "reading").why
     assert "expected a JSON object" in cli("kind", "infer", "[]").why
+
+
+def test_infer_refuses_examples_of_different_kinds():
+    with pytest.raises(SchemaError, match="different kinds"):
+        infer_schema([{"kind": "acme.fan"}, {"kind": "acme.door"}])
 
 
 def test_infer_lowers_the_bounds_of_nested_arrays(cli: Cli):

@@ -1,6 +1,9 @@
 """A tenant's schema cannot stall the process."""
 
 import json
+import re
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -13,7 +16,7 @@ from kind_samples import schema_with
 
 from cpu_time import is_slower
 from postseal.registry import kind_schemas
-from postseal.registry.kind_schemas import SchemaError, check_tenant_schema, compile_kind
+from postseal.registry.kind_schemas import SchemaError, check_tenant_schema, compile_kind, estimate_bytes
 
 Schema = dict[str, Any]
 WIDE: Schema = {"anyOf": [{"const": number} for number in range(900)]}
@@ -223,6 +226,41 @@ def test_a_schema_that_compiles_to_25_megabytes_is_refused():
         member = closed | {"properties": {"n" * 64: member}}
     with pytest.raises(SchemaError, match="memory"):
         check_tenant_schema(json.dumps(schema_with(member)).encode())
+
+
+MEASURE_COMPILING = """
+import json, sys
+from pathlib import Path
+from postseal.registry.kind_schemas import compile_kind
+def resident_bytes():
+    return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
+compile_kind("a.b", {"pattern": "a+"})
+before = resident_bytes()
+kind = compile_kind("a.b", json.load(sys.stdin))
+print(resident_bytes() - before)
+"""
+
+
+def test_patterns_without_an_anchor_need_no_more_memory_than_estimated():
+    """The engine expanded each pattern into 250 literals and built an automaton for them, which took 25 MB."""
+    pattern = "[a-j][a-e][a-e]" + "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZklmnopqrs" * 2
+    schema = schema_with({"anyOf": [matching(f"{pattern}{number}", maxLength=1) for number in range(5)]})
+    used = subprocess.check_output([sys.executable, "-c", MEASURE_COMPILING], input=json.dumps(schema).encode())
+    assert int(used) < 2 * estimate_bytes(schema)
+
+
+@pytest.mark.parametrize("pattern", ["", "b", "b$", "^a|b", "(^a|c)b", "^?b", "[^a]b"])
+def test_a_pattern_without_an_anchor_matches_anywhere(pattern: str):
+    schema = schema_with(matching(pattern, maxLength=9))
+    kind = compile_kind(check_tenant_schema(json.dumps(schema).encode()), schema)
+    for text in ("", "a", "ab", "ba", "xab", "\n\U0001f600b", "\rcb"):
+        is_valid = kind.fault({"kind": kind.name, "x": text}) is None
+        assert is_valid == bool(re.search(pattern.replace("^?", ""), text)), text
+
+
+def test_a_pattern_cannot_leave_the_group_that_anchors_it():
+    with pytest.raises(SchemaError, match="closes a group"):
+        check_tenant_schema(json.dumps(schema_with(matching("a)|(b", maxLength=9))).encode())
 
 
 def test_a_pattern_is_measured_once_for_all_references_and_only_if_it_is_short(monkeypatch: pytest.MonkeyPatch):

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache
-from itertools import islice
+from itertools import accumulate, islice
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -228,6 +228,8 @@ def _check_subschema(schema: Any, path: _Pointer) -> None:
     if not _PORTABLE_PATTERN.match(schema.get("pattern", "")):
         advice = r"use printable ASCII, without lookaround, lazy quantifiers, \n, \t, \b, \x or needless escapes"
         raise SchemaError((*path, "pattern"), f"the pattern's syntax differs between regex dialects: {advice}")
+    if any(depth < 0 for depth in _count_open_groups(_PATTERN_TOKEN.findall(schema.get("pattern", "")))):
+        raise SchemaError((*path, "pattern"), r"the pattern closes a group that is not open: remove a ), or write \)")
     if "type" in schema and any(type(value) is not _SCALARS[schema["type"]] for value in _list_allowed(schema)):
         raise SchemaError((*path, form), f"every value must have type {schema['type']}")
 
@@ -322,6 +324,18 @@ def _has_numbers(schema: dict[str, Any]) -> bool:
     return not all(isinstance(each, str | bool) for each in _list_allowed(schema))
 
 
+def _count_open_groups(tokens: list[str]) -> Iterator[int]:
+    """Return the number of open groups after each token of a pattern."""
+    return accumulate(token.startswith("(") - token.startswith(")") for token in tokens)
+
+
+def _is_anchored(pattern: str) -> bool:
+    """Whether the pattern starts with `^`, which applies to all of it."""
+    tokens = _PATTERN_TOKEN.findall(pattern)
+    has_alternative = ("|", 0) in zip(tokens, _count_open_groups(tokens), strict=True)
+    return re.match(r"\^(?![?*{])", pattern) is not None and not has_alternative
+
+
 def _measure_pattern(schema: dict[str, Any]) -> tuple[int, int]:
     """Return the size of a string's pattern with repetitions written out, and how many bytes a search can read.
 
@@ -329,10 +343,8 @@ def _measure_pattern(schema: dict[str, Any]) -> tuple[int, int]:
     """
     groups = [[0]]  # The sizes of the parts of each open group.
     tokens: list[str] = _PATTERN_TOKEN.findall(schema["pattern"])
-    is_anchored = re.match(r"\^(?![?*{])", schema["pattern"]) is not None
+    is_anchored = _is_anchored(schema["pattern"])
     for token in tokens:
-        if token == "|" and len(groups) == 1:  # noqa: S105 - syntax
-            is_anchored = False
         if token.startswith("("):
             groups.append([1])
         elif token.startswith(")") and len(groups) > 1:
@@ -440,7 +452,9 @@ def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
     schema = schema.copy()
     if "pattern" in schema:  # Capturing groups multiply the time and the memory of a search.
         tokens = _PATTERN_TOKEN.findall(schema["pattern"])
-        schema["pattern"] = "".join("(?:" if each == "(" else each for each in tokens)
+        pattern = "".join("(?:" if each == "(" else each for each in tokens)
+        # Without an anchor, the engine builds an index of the pattern's literals. That can take 25 MB.
+        schema["pattern"] = pattern if _is_anchored(pattern) else rf"^[\w\W]*?(?:{pattern})"
     for keyword in schema.keys() & {"properties", "$defs"}:
         schema[keyword] = {name: _fail_early(member) for name, member in schema[keyword].items()}
     for keyword in schema.keys() & {"anyOf", "oneOf"}:
@@ -497,7 +511,7 @@ class _Among:
 
 
 def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return a schema with generous bounds for the examples, named by the first one's `kind`. Raises SchemaError.
+    """Return a schema with generous bounds for the examples of one kind. Raises SchemaError.
 
     The bounds of nested arrays multiply. If validation would be too slow, they are lowered, the inner ones first.
     """
@@ -508,6 +522,8 @@ def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
         check_tenant_schema(json.dumps(schema).encode())
         return schema
 
+    if any(each["kind"] != examples[0]["kind"] for each in examples):
+        raise SchemaError(("properties", "kind"), "the examples have different kinds: infer one kind at a time")
     for bounds in ((100, 100), (100, 10), (100, 2), (10, 2)):
         with suppress(_TooSlow):
             return infer(*bounds)
