@@ -81,7 +81,7 @@ ADVICE_BY_STATUS: Final = {
     404: "the receiver does not know this path: check the URL",
     405: "the receiver does not accept POST at this path: check the URL",
     413: "the request is too large for the receiver: raise its limit",
-    500: "the request arrived, but the receiver's code failed: see its own log",
+    500: "the receiver or a proxy has failed: see the receiver's log, then the proxy's",
     502: "a proxy got no valid response from the receiver: check that the receiver is running",
     503: "the receiver is overloaded or down: see its own log",
     504: "a proxy stopped waiting for the receiver: check why the receiver is slow",

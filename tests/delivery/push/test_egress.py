@@ -146,6 +146,19 @@ async def test_a_success_that_squid_invents_for_another_protocol_is_no_delivery(
     assert (result.code, result.ours) == (Code.ANSWER_INVALID, False)
 
 
+@pytest.mark.parametrize("place", ["relayed", "connect", "tunnel"])
+@pytest.mark.parametrize("page", ["ERR_ACCESS_DENIED", "CUSTOM_PAGE"])
+async def test_squids_denial_with_status_200_is_no_delivery(authority: Authority, place: str, page: str):
+    denial = response(200, f"X-Squid-Error: 200:{page} 0")
+    async with (
+        receiving(denial, tls=authority.serving("DNS:a.example")) as inspector,
+        receiving(tunnel(inspector.port) if place == "tunnel" else denial) as proxy,
+    ):
+        url = "http://127.0.0.1/" if place == "relayed" else "https://a.example/"
+        result = await push(url, proxy=proxy.origin, ca_file=authority.file)
+    assert (result.delivered, result.ours, "rules" in str(result.advice)) == (False, True, True)
+
+
 async def test_name_that_only_the_proxy_resolves():
     async with receiving(NO_CONTENT) as proxy:
         assert await push("http://unknown.example/", proxy=proxy.origin, proxy_resolves=True, allowed=()) == DELIVERED

@@ -460,7 +460,7 @@ class Pool:
             response = await connection.request(request.encode())
         except OSError:
             raise ProxyFailed(PROXY_DOWN) from None
-        if response.status != HTTPStatus.OK:
+        if response.status != HTTPStatus.OK or "x-squid-error" in response.headers:
             check_proxy_response(response, connection.origin)
         if connection.transport.is_closing():
             raise ConnectionRefusedError

@@ -354,6 +354,8 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
     code = _CODE_BY_STATUS.get(status) or _CODE_BY_CLASS.get(status // 100, Code.ANSWER_INVALID)
     if headers.get("x-transformed-from") == "HTTP/0.9":  # Squid gives status 200 to any bytes without a status line.
         return AttemptResult(Code.ANSWER_INVALID, advice="The response is not HTTP. Check the URL and its port.")
+    if code is None and "x-squid-error" in headers:  # A rule of Squid can give its error page status 200.
+        return AttemptResult(Code.ANSWER_INVALID, advice="Squid has sent its own page. Check the proxy's rules.")
     if code is None:
         return AttemptResult()
     date_s = _parse_date(headers.get("date", ""))

@@ -64,9 +64,9 @@ async def resolve_proxy(proxy: Origin) -> list[str]:
 
 
 def _is_denied_by_squid(response: Response) -> bool:
-    """Whether a rule of Squid has refused the request. The rule can choose the status, such as a redirect."""
-    is_failure = response.status >= HTTPStatus.MULTIPLE_CHOICES
-    return is_failure and bool(_DENIAL.search(response.headers.get("x-squid-error", "")))
+    """Whether a rule of Squid has refused the request. The rule can choose the page and the status, even 200."""
+    error = response.headers.get("x-squid-error", "")
+    return bool(_DENIAL.search(error) or (error and response.status < HTTPStatus.MULTIPLE_CHOICES))
 
 
 def _find_own_fault(error: str, status: int, origin: Origin) -> ProxyFailed | None:
