@@ -43,6 +43,8 @@ def matching(pattern: str, **bounds: int) -> Schema:
         matching("^[" + "a" * 300 + "]$"),
         matching("(a?){90}[bc]", maxLength=5_000),  # The search starts again at each byte of a character.
         matching("^.*(a?){90}[bc]", maxLength=5_000),
+        matching(r"^(\w{0,280})*$", maxLength=7_000),  # This took 0.2 s for text with one character beyond ASCII.
+        matching("[!#%')+/13579;=?ACEGIKMOQSUWab]{0,290}z", maxLength=1_700),  # The engine tries each range in turn.
         {"anyOf": [matching("^a{250}$")] * 9},
         matching("^((a{99}){99}){99}$", maxLength=1),
         {"anyOf": [matching(f"^{number}$") for number in range(51)]},
@@ -63,8 +65,8 @@ def test_a_costly_schema_is_refused(member: Schema):
         ("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", "01234567-89ab-cdef-0123-456789abcdef", 1000),
         ("^sha512:[0-9a-f]{128}$", "sha512:" + "0" * 128, 100),
         ("^[A-Za-z0-9._:-]{1,255}$", "order:1", 25),
-        (r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?(\.[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)*$", "a.example.com", 50),
-        (r"^(0|[1-9]\d*)(\.(0|[1-9]\d*)){2}(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?$", "1.20.3-rc.1+b7", 100),
+        (r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?(\.[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)*$", "a.example.com", 10),
+        (r"^(0|[1-9]\d*)(\.(0|[1-9]\d*)){2}(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?$", "1.20.3-rc.1+b7", 25),
         (r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:\d\d)$", "2030-01-02T03:04:05Z", 500),
         (r"^[^@\s]+@[^@\s]+$", "zoë@example.com", 100),
         (r"^[(]\((a)\)[)]$", "((a))", 1000),
@@ -93,7 +95,7 @@ def test_permitted_schemas_refuse_hostile_data_quickly():
     noise = "".join(Random(1).choices("ab", k=250_000))
     cases: list[tuple[Schema, object]] = [
         (matching("a[ab]{290}c", maxLength=500), noise),
-        (matching("^[ab]*a[ab]{90}[cd]", maxLength=20_000), noise[:20_000]),
+        (matching("^[ab]*a[ab]{90}[cd]", maxLength=5_000), noise[:5_000]),
         (matching("^(a+)+$"), "a" * 250_000 + "b"),
         (array(matching("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), 1000), [noise]),
         (array(WIDE, 24), [899] * 60_000),
@@ -261,6 +263,12 @@ def test_a_pattern_without_an_anchor_matches_anywhere(pattern: str):
 def test_a_pattern_cannot_leave_the_group_that_anchors_it():
     with pytest.raises(SchemaError, match="closes a group"):
         check_tenant_schema(json.dumps(schema_with(matching("a)|(b", maxLength=9))).encode())
+
+
+def test_a_long_pattern_is_refused_even_in_an_unused_definition():
+    schema = schema_with({"type": "boolean"}, **{"$defs": {"unused": matching("a" * 60_000)}})
+    with pytest.raises(SchemaError, match="too large"):
+        check_tenant_schema(json.dumps(schema).encode())
 
 
 def test_a_pattern_is_measured_once_for_all_references_and_only_if_it_is_short(monkeypatch: pytest.MonkeyPatch):

@@ -46,6 +46,8 @@ MAX_PATTERN_SIZE: Final = 300
 MAX_TOTAL_PATTERN_SIZE: Final = 2_000
 UTF8_BYTES: Final = 4
 """The longest character. The regex engine works on bytes."""
+CLASS_CHARS_PER_STEP: Final = 12
+"""The engine tries the ranges of a character class in turn, so a long class counts as several."""
 REGEX_CACHE_BYTES: Final = 65_536
 MAX_COMPILED_BYTES: Final = 16_000_000
 MAX_LISTED_CHARS: Final = 45
@@ -60,6 +62,7 @@ _VIOLATIONS = {
     "pattern": "does not match the schema's pattern",
     "uniqueItems": "repeats an item",
 }
+_PATTERN_TOO_LARGE = "the pattern is too large: shorten it, or use + and maxLength instead of {n}"
 _SCALARS = {"string": str, "integer": int, "boolean": bool}
 # The syntax that means the same in ECMAScript, which JSON Schema specifies, and in other dialects.
 # Python's engine backtracks, so this expression takes exponential time if any text can match it in two ways.
@@ -138,7 +141,7 @@ def check_tenant_schema(raw: bytes) -> str:
     schema = parse_schema(raw)
     match schema:
         case {"properties": {"kind": {"const": str(name)}}} if CUSTOM_KIND.fullmatch(name):
-            _check_schema(name, schema)
+            _check_schema(name, schema, MAX_PATTERN_CHARS)
             _check_cost(schema)
             if estimate_bytes(schema) > MAX_COMPILED_BYTES:
                 raise SchemaError(
@@ -178,7 +181,7 @@ def parse_schema(raw: bytes) -> Any:
     return schema
 
 
-def _check_schema(name: str, root: Any) -> None:
+def _check_schema(name: str, root: Any, max_pattern_chars: int = MAX_SCHEMA_BYTES) -> None:
     _validate("root", root, ())
     definitions = root.get("$defs", {})
     body = {keyword: value for keyword, value in root.items() if keyword not in META["$defs"]["root"]["properties"]}
@@ -195,7 +198,7 @@ def _check_schema(name: str, root: Any) -> None:
         if len(parents) == MAX_DEPTH:
             raise SchemaError(path, f"more than {MAX_DEPTH} nested subschemas")
         if path not in checked:
-            _check_subschema(schema, path)
+            _check_subschema(schema, path, max_pattern_chars)
             checked.add(path)
         for child, child_path in _children(schema, path, definitions):
             visit(child, child_path, (*parents, path))
@@ -212,7 +215,7 @@ def _check_schema(name: str, root: Any) -> None:
         raise SchemaError(("required",), "must include kind")
 
 
-def _check_subschema(schema: Any, path: _Pointer) -> None:
+def _check_subschema(schema: Any, path: _Pointer, max_pattern_chars: int) -> None:
     _validate("subschema", schema, path)
     form = next((key for key in ("$ref", "anyOf", "oneOf", "const", "enum") if key in schema), None) or schema["type"]
     allowed = (*META["$defs"][form]["properties"], *ANNOTATIONS)
@@ -228,6 +231,8 @@ def _check_subschema(schema: Any, path: _Pointer) -> None:
     if not _PORTABLE_PATTERN.match(schema.get("pattern", "")):
         advice = r"use printable ASCII, without lookaround, lazy quantifiers, \n, \t, \b, \x or needless escapes"
         raise SchemaError((*path, "pattern"), f"the pattern's syntax differs between regex dialects: {advice}")
+    if len(schema.get("pattern", "")) > max_pattern_chars:
+        raise SchemaError((*path, "pattern"), _PATTERN_TOO_LARGE)
     if any(depth < 0 for depth in _count_open_groups(_PATTERN_TOKEN.findall(schema.get("pattern", "")))):
         raise SchemaError((*path, "pattern"), r"the pattern closes a group that is not open: remove a ), or write \)")
     if "type" in schema and any(type(value) is not _SCALARS[schema["type"]] for value in _list_allowed(schema)):
@@ -258,15 +263,12 @@ def _check_cost(root: dict[str, Any]) -> int:
         """Measure a pattern. It is compiled once, however many references lead to it."""
         nonlocal classes
         pointer = (*path, "pattern")
-        too_large = "the pattern is too large: shorten it, or use + and maxLength instead of {n}"
-        if len(schema["pattern"]) > MAX_PATTERN_CHARS:
-            raise SchemaError(pointer, too_large)
         classes += sum(token[1] in "dDwWsS" for token in re.findall(r"\\.", schema["pattern"]))
         if classes > MAX_CLASSES:
             raise SchemaError(pointer, r"too many classes such as \d: use {n} or [0-9] instead")
         patterns[path] = _measure_pattern(schema)
         if patterns[path][0] > MAX_PATTERN_SIZE:
-            raise SchemaError(pointer, too_large)
+            raise SchemaError(pointer, _PATTERN_TOO_LARGE)
         if len(patterns) > MAX_PATTERNS or sum(size for size, _ in patterns.values()) > MAX_TOTAL_PATTERN_SIZE:
             raise SchemaError(pointer, "too many or too large patterns: use maxLength instead of {n}")
         return patterns[path]
@@ -330,20 +332,19 @@ def _count_open_groups(tokens: list[str]) -> Iterator[int]:
 
 
 def _is_anchored(pattern: str) -> bool:
-    """Whether the pattern starts with `^`, which applies to all of it."""
+    """Whether every match must start at the beginning of the string."""
     tokens = _PATTERN_TOKEN.findall(pattern)
     has_alternative = ("|", 0) in zip(tokens, _count_open_groups(tokens), strict=True)
     return re.match(r"\^(?![?*{])", pattern) is not None and not has_alternative
 
 
 def _measure_pattern(schema: dict[str, Any]) -> tuple[int, int]:
-    """Return the size of a string's pattern with repetitions written out, and how many bytes a search can read.
+    """Return the size of a string's pattern with repetitions written out, and the cost of a search in bytes.
 
     The regex engine does not backtrack, but its time can grow with the product of the two.
     """
     groups = [[0]]  # The sizes of the parts of each open group.
     tokens: list[str] = _PATTERN_TOKEN.findall(schema["pattern"])
-    is_anchored = _is_anchored(schema["pattern"])
     for token in tokens:
         if token.startswith("("):
             groups.append([1])
@@ -356,10 +357,11 @@ def _measure_pattern(schema: dict[str, Any]) -> tuple[int, int]:
         else:
             groups[-1].append((UTF8_BYTES if _UNICODE_CLASS.match(token) else 1) + len(token) // 32)
     size = sum(map(sum, groups))
-    is_ascii = is_anchored and not any(map(_UNICODE_CLASS.match, tokens))  # A non-ASCII byte ends the search.
-    is_bounded = is_anchored and not any(token in ("*", "+") or token.endswith(",}") for token in tokens)
-    length_bytes = schema.get("maxLength", MAX_PAYLOAD_BYTES) * (1 if is_ascii else UTF8_BYTES)
-    return size, min(length_bytes, size) if is_bounded else length_bytes
+    length = schema.get("maxLength", MAX_PAYLOAD_BYTES)
+    if _is_anchored(schema["pattern"]) and not any(token in ("*", "+") or token.endswith(",}") for token in tokens):
+        is_ascii = not any(map(_UNICODE_CLASS.match, tokens))  # A non-ASCII byte ends the search.
+        return size, min(length * (1 if is_ascii else UTF8_BYTES), size)
+    return size, length * UTF8_BYTES * (1 + max(map(len, tokens), default=0) // CLASS_CHARS_PER_STEP)
 
 
 @cache
@@ -523,7 +525,7 @@ def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
         return schema
 
     if any(each["kind"] != examples[0]["kind"] for each in examples):
-        raise SchemaError(("properties", "kind"), "the examples have different kinds: infer one kind at a time")
+        raise SchemaError(("properties", "kind"), "the examples have different kinds: give each the same `kind`")
     for bounds in ((100, 100), (100, 10), (100, 2), (10, 2)):
         with suppress(_TooSlow):
             return infer(*bounds)
