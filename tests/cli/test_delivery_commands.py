@@ -89,6 +89,12 @@ def test_the_credential_is_not_sent_to_a_receiver(cli: Cli, monkeypatch: pytest.
     assert "use --service-url" in ran.err
 
 
+def test_the_credential_is_not_sent_to_a_second_receiver(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", "secret")
+    urls = ("--webhook-url", "https://a.example/", "--url", "http://127.0.0.1:1/hook")
+    assert "--url is ambiguous" in cli("webhook", "create", "acme", "apollo", "lake", *urls).err
+
+
 def test_a_malformed_id_among_several_is_named(cli: Cli):
     redrive, valid = ("dead-letter", "redrive", "acme"), str(uuid4())
     assert "delivery '17': expected a UUID" in cli(*redrive, "apollo", valid, "17", valid).why

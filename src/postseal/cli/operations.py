@@ -324,9 +324,13 @@ def _refuse_receiver_url(_url: str) -> NoReturn:
     raise ArgumentTypeError("the test uses the destination's own URL. To name the service, use --service-url")
 
 
-def _refuse_url_with_path(url: str) -> str:
+def _has_path(url: str) -> bool:
     """Most receivers have a path, and most services have none."""
-    if "/" in url.partition("//")[2].rstrip("/"):
+    return "/" in url.partition("//")[2].rstrip("/")
+
+
+def _refuse_url_with_path(url: str) -> str:
+    if _has_path(url):
         raise ArgumentTypeError("a URL with a path may be a receiver's. To name the service, use --service-url")
     return url
 
@@ -396,7 +400,7 @@ def _assign_url(usage: Usage, given: dict[str, Any], service: str | None, url: s
             _request(usage, given)
         except UsageError:  # The command is incomplete without a webhook.
             return None, url
-    elif service is None:
+    elif service is None and not _has_path(url):
         return url, given["url"]
     raise UsageError(f"--url is ambiguous here: {advice}")
 
