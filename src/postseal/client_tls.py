@@ -7,7 +7,7 @@ from pathlib import Path
 
 from postseal.private_files import DESCRIPTOR_REMEDIES, find_descriptor_shortage
 
-HANDSHAKE_DESCRIPTORS = 4  # A handshake needs two. Other threads may close files before they are counted.
+HANDSHAKE_DESCRIPTORS = 4  # A socket and a CA's file, plus two that other threads may close before we count.
 MAX_CERT_FILE_BYTES = 16 * 2**20
 BEGIN_LINE = re.compile(rb"^(\xef\xbb\xbf)?-----BEGIN [A-Z0-9 ]*CERTIFICATE-----\s*$", re.MULTILINE)
 TEXT_AFTER_END = re.compile(rb"^-----END CERTIFICATE-----[ \t]*\S", re.MULTILINE)

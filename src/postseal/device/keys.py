@@ -118,9 +118,9 @@ class KeyStore:
 
     @contextmanager
     def generating(self, is_recorded: Callable[[str], object]) -> Generator[SigningKey]:
-        """Yield a new key for the block to record. If the block fails to do so, delete the key's file.
+        """Yield a new key, whose id the block must record. If the block fails before that, delete the key's file.
 
-        No other process may change the record meanwhile, and the block must not send the key to the service.
+        The caller must exclude other enrolments and rotations. The block must not send the key to the service.
         """
         key = self.generate()
         try:
