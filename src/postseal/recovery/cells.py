@@ -43,7 +43,6 @@ TENANT_WAIT_S = 15.0
 HEARTBEAT_S = 2.0
 STANDBY_WAIT_S = 60.0
 STANDBY_POLL_S = 0.1
-IN_CELL = "The following error is in cell {}."
 
 # The work may take long, but the session and its locks must end soon after the client freezes or is killed.
 # With row_security off, a login that cannot see every row gets an error instead of a partial result.
@@ -106,7 +105,7 @@ class Cell:
             yield
         except psycopg.Error as error:
             if not hasattr(error, "__notes__"):
-                error.add_note(IN_CELL.format(self.number))
+                error.add_note(f"The following error is in cell {self.number}.")
             raise
 
 

@@ -31,7 +31,7 @@ from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, last_rollback
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import AdminError
-from postseal.recovery.cells import CELL_BITS, IN_CELL, Cell, conflict, wait_for_standbys
+from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
 from postseal.recovery.fences import (
     DELETE_FENCE,
     END_SESSIONS,
@@ -124,8 +124,7 @@ class Move:
             try:
                 await self._copy(move)
             except DiskFull as error:
-                if IN_CELL.format(target.number) in getattr(error, "__notes__", []):
-                    error.__notes__.insert(0, DEAD_ROWS)
+                error.__notes__ = [DEAD_ROWS, *getattr(error, "__notes__", [])]
                 raise
             self.on_step("verified")
             await wait_for_standbys(source, self.on_warning)
