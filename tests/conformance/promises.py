@@ -69,11 +69,11 @@ def assert_acknowledged(answer: Answer, outcome: str, payload: bytes, sequence: 
     assert UUID(answer.body["correlationId"]).version == 7
 
 
-def assert_refused(answer: Answer, reason: str, cursor: dict[str, int] | None = None) -> None:
-    """Assert a problem's reason and headers. It has a cursor only if the stream was checked."""
+def assert_refused(answer: Answer, reason: str, extra: dict[str, int] | None = None) -> None:
+    """Assert a problem's reason and headers. `extra` has its optional members, such as the stream's cursor."""
     assert answer.headers["content-type"] == PROBLEM
     assert answer.status == REFUSED[reason][0], answer
-    assert_problem(answer.body, reason, cursor)
+    assert_problem(answer.body, reason, extra)
     assert ("www-authenticate" in answer.headers) == (reason == "unauthenticated")
     assert ("retry-after" in answer.headers) == (answer.status in {429, 503})
     assert ("ratelimit" in answer.headers) == (answer.status == 429)
@@ -86,10 +86,10 @@ def assert_refused(answer: Answer, reason: str, cursor: dict[str, int] | None = 
         assert re.fullmatch(rf'"{LIMITS[reason]}";q=\d+;w=\d+', answer.headers["ratelimit-policy"])
 
 
-def assert_problem(body: dict[str, Any], reason: str, cursor: dict[str, int] | None = None) -> None:
+def assert_problem(body: dict[str, Any], reason: str, extra: dict[str, int] | None = None) -> None:
     """The members of a problem; `detail` may be there."""
     status, retryable = REFUSED[reason]
-    assert {name: value for name, value in body.items() if name != "detail"} == (cursor or {}) | {
+    assert {name: value for name, value in body.items() if name != "detail"} == (extra or {}) | {
         "type": f"/problems/{reason}",
         "title": body["title"],
         "status": status,

@@ -82,7 +82,7 @@ def test_full_disk_makes_ingest_unavailable(world: World):
             full.send(b"", "application/json"),
             Caller(address).send(b""),
         ):
-            assert_refused(answer, "unavailable")
+            assert_refused(answer, "unavailable", {"writesRefused": True})
         assert full.get(f"/v1/projects/{PROJECT}/streams/{full.name}").status == 200
         assert device.send(b"{").word == "envelope_malformed"
 

@@ -255,7 +255,10 @@ async def test_tenants_share_no_connection_or_tls_session(authority: Authority, 
             for tenant in ("acme", "other"):
                 request = to(f"{scheme}://a.example:{receiver.port}/", tenant=tenant, is_test=is_test)
                 assert await sender.send(request) == DELIVERED
-    assert ports[0] == ports[2] != ports[1] == ports[3]
+    if by_proxy and scheme == "http":  # These connections are never reused.
+        assert proxy.connections == 4
+    else:
+        assert ports[0] == ports[2] != ports[1] == ports[3]
     assert not any(resumed)
 
 
