@@ -32,6 +32,7 @@ from postseal.device.storage.home import Home
 from postseal.errors import AdminError, DatabaseBusy, Refused, Unreachable
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
+from postseal.registry.kinds import NewKind
 from postseal.registry.signing_keys import folder_of
 from postseal.rules.delivery import Code, EnqueueCode
 
@@ -443,6 +444,11 @@ def test_a_number_field_neither_accepts_nor_suggests_null(text: str):
     request_type = visit.operations()["destinations.change_destination"].request_type
     with pytest.raises(AdminError, match=r"expected a (whole )?number(?! or null)"):
         forms.read_request(request_type, {"project": "apollo", "destination": "orders", "max_pending": text})
+
+
+def test_json_that_repeats_a_member_is_refused():
+    with pytest.raises(AdminError, match="without repeated members"):
+        forms.read_request(NewKind, {"schema": '{"properties": {"a": {}, "a": {}}}'})
 
 
 def test_a_slow_list_is_cancelled(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):

@@ -696,6 +696,29 @@ def test_a_body_with_a_repeated_member_is_refused(publisher: Publisher, padding:
     assert (answer.reason, "repeats a member" in answer.document["detail"]) == ("request_invalid", True)
 
 
+@pytest.mark.parametrize("colon", [":", r"\u003a"])
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (
+            "kinds",
+            (
+                '{"schema":{"title":"@",%s"type":"object","additionalProperties":false,"required":["kind"],'
+                '"properties":{"kind":{"const":"acme.note"}}}}'
+            ),
+        ),
+        ("infer-kind", '{"examples":[{"kind":"acme.note","text":"@",%s"type":"object"}]}'),
+    ],
+    ids=["schema", "examples"],
+)
+def test_an_admin_body_with_a_nested_repeat_is_refused(publisher: Publisher, path: str, body: str, colon: str) -> None:
+    """An escaped colon must not make up for the colon of the dropped member."""
+    credential, body = publisher.credential("operator"), body.replace("@", colon)
+    assert publisher.post(f"/v1/admin/{path}", (body % "").encode(), credential=credential).status == 200
+    answer = publisher.post(f"/v1/admin/{path}", (body % '"type":"array",').encode(), credential=credential)
+    assert (answer.status, "repeats a member" in answer.document.get("detail", "")) == (400, True)
+
+
 def test_a_batch_whose_item_repeats_a_member_is_refused(publisher: Publisher) -> None:
     item = json.dumps({"destination": "orders", "kind": DATA["kind"], "idempotencyKey": "k", "data": DATA})
     answer = publisher.post(DELIVERIES, f'{{"deliveries":[{{"destination":"ledger",{item[1:]}]}}'.encode())

@@ -14,7 +14,7 @@ from msgspec import inspect
 from postseal.console.visit import NONE, Page, Visit, names_tenant, operations
 from postseal.delivery.sweep import sweep_now
 from postseal.errors import PARTLY_DONE, AdminError, Reason, Refused, Unavailable
-from postseal.http.routing import check_raw_data, max_request_bytes
+from postseal.http.routing import check_outer_members, check_raw_data, max_request_bytes
 from postseal.registry.fields import Field, Request, SecretResult, broken_rule, fields_of, parse_time
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
@@ -84,9 +84,10 @@ def _parse_number(text: str) -> int | str:
 
 def _parse_json(text: str) -> Any:
     try:
+        check_outer_members(text.encode(), Any)
         return decode_json(text)
-    except ValueError, RecursionError:
-        raise ValueError('expected JSON, such as {"job": 5}') from None
+    except ValueError, RecursionError, Refused:
+        raise ValueError('expected JSON without repeated members, such as {"job": 5}') from None
 
 
 # `Field.parse` must not be used here. It is made for the command line, and may read the file that the text names.

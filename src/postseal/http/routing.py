@@ -319,16 +319,22 @@ def decode_body[B](raw: bytes, schema: type[B], *, name: str = "the body") -> B:
     return cast("B", body)
 
 
+def _count_colons(raw: bytes) -> int:
+    """Count the colons in JSON, including escaped ones. The encoder does not escape a colon in a string."""
+    has_escapes = b"\\" in raw and rb"\u003" in raw
+    return raw.count(b":") + (raw.replace(rb"\\", b"").lower().count(rb"\u003a") if has_escapes else 0)
+
+
 def check_outer_members(raw: bytes, outline: Any) -> None:
     """Raise Refused if a valid body repeats a member in an object that the type `outline` decodes as a dict.
 
     Decoding drops a repeat, and each member has a colon, so the result has fewer colons.
     """
     try:
-        decoded = decode_json(raw, outline)
+        encoded = msgspec.json.encode(decode_json(raw, outline))
     except RecursionError:
         raise Refused(Reason.REQUEST_INVALID, f"the body {INVALID_JSON}") from None
-    if raw.count(b":") > msgspec.json.encode(decoded).count(b":"):
+    if _count_colons(raw) > _count_colons(encoded):
         raise Refused(Reason.REQUEST_INVALID, "the body repeats a member: give each member once")
 
 
@@ -346,9 +352,7 @@ def check_unique_members(raw: bytes, data: dict[str, Any]) -> None:
 
     Each member has a colon, so a dropped member lowers their number. Counting is much faster than parsing again.
     """
-    colons = raw.count(b":")
-    if b"\\" in raw and rb"\u003" in raw:  # The encoder does not escape a colon in a string.
-        colons += raw.replace(rb"\\", b"").lower().count(rb"\u003a")
+    colons = _count_colons(raw)
     with suppress(RecursionError):  # `canonical_json` reports this.
         if colons > len(data) and colons > msgspec.json.encode(data).count(b":"):
             raise Refused(Reason.PAYLOAD_INVALID, "data repeats a member: give each member once")
@@ -496,7 +500,10 @@ def _operation_body(operation: Operation[Any, Any], schema: type[Struct], max_pa
 
     def decode(raw: bytes) -> Struct:
         if "data" not in operation.fields:
-            return decode_body(raw, schema)
+            decoded = decode_body(raw, schema)
+            if raw.count(b"{") > 1:  # `decode_body` does not check nested objects.
+                check_outer_members(raw, Any)
+            return decoded
         check_raw_data(raw_data := bytes(decode_body(raw, _RawData).data), max_payload_bytes)
         body: Any = decode_body(raw, schema)
         check_unique_members(raw_data, body.data or {})
