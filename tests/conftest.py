@@ -200,6 +200,13 @@ def own_log_throttle() -> Iterator[None]:
         yield
 
 
+@pytest.fixture
+def two_lines_per_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let each new `Throttle` admit two lines per tenant and event, however long the test takes."""
+    monkeypatch.setattr("postseal.logs.MAX_TENANT_LINES", 2)
+    monkeypatch.setattr("postseal.logs.LOG_EVERY_S", 3_600)
+
+
 @pytest.fixture(scope="session")
 def run_folder() -> Path:
     """One folder that all workers of this run share."""

@@ -31,6 +31,8 @@ _PRE_CHAIN: tuple[structlog.typing.Processor, ...] = (
 TRACED_FRAMES = 5
 LOG_EVERY_S = 10.0
 """The same error is logged at most this often, because in an outage every request fails with it."""
+MAX_TENANT_LINES = 10
+"""Lines per tenant and event in LOG_EVERY_S. All tenants share the log."""
 WRITE_WAIT_S = 0.1
 STDERR = 2
 _NUMBERS = re.compile(r"[0-9a-f]*:[0-9a-f:]*|[0-9.]+")  # Matches numbers and IP addresses.
@@ -46,6 +48,7 @@ class Throttle:
 
     def __init__(self, every_s: float = LOG_EVERY_S) -> None:
         self._logged = Cache[Hashable, bool](entries=10_000, ttl_s=every_s, clock=time.monotonic)
+        self._lines = Cache[tuple[str, str, int], bool](entries=10_000, ttl_s=LOG_EVERY_S, clock=time.monotonic)
 
     def admit(self, *, why: object = None, **cause: object) -> bool:
         """Return whether to log now. Pass the whole cause, so that an error that callers provoke cannot hide a fault.
@@ -56,6 +59,18 @@ class Throttle:
         if self._logged.peek(key):
             return False
         self._logged.put(key, value=True)
+        return True
+
+    def admit_for_tenant(self, tenant: str, event: str, **cause: object) -> bool:
+        """Like `admit`, for causes of which a tenant can create many. Also applies MAX_TENANT_LINES.
+
+        A cause that exceeds this limit is not remembered, so its next occurrence can be logged.
+        """
+        lines = ((tenant, event, number) for number in range(MAX_TENANT_LINES))
+        free = next((line for line in lines if not self._lines.peek(line)), None)
+        if free is None or not self.admit(tenant=tenant, event=event, **cause):
+            return False
+        self._lines.put(free, value=True)
         return True
 
 

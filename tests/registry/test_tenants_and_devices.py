@@ -134,6 +134,18 @@ async def test_a_revoked_credential_is_logged_once_if_its_secret_is_right(operat
             assert [line["credential_id"] for line in logged] == [str(issued.credential_id)] * lines
 
 
+@pytest.mark.usefixtures("two_lines_per_tenant")
+async def test_many_revoked_credentials_do_not_flood_the_log(operator: Operator, access: Access) -> None:
+    enrol(access)
+    issued = [await create_credential(operator, NewCredential("consumer", ["apollo"], "reader")) for _ in range(3)]
+    execute(access, "UPDATE credentials SET revoked_at = now()")
+    async with Database(access.of(Part.INGEST), prepare=True, size=1) as ingest:
+        verifier = TokenVerifier(ingest)
+        with capture_logs() as logged:
+            assert [await verifier.verify(each.credential) for each in issued] == [None] * 3
+    assert [line["event"] for line in logged] == ["revoked_credential_used"] * 2
+
+
 async def test_credentials_are_listed_by_device_with_their_state(operator: Operator, access: Access) -> None:
     enrol(access, "d1")
     enrol(access, "d2")

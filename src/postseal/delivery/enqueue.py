@@ -515,8 +515,8 @@ class _Batch:
             done = [target for target in targets if target.sequence or target.code]
             await broadcast_queue.record_results(connection, self.tenant, done)
             if codes := Counter(str(target.code) for target in done if target.code):
-                project = items[0][0]
-                if self.outbox.log_throttle.admit(tenant=self.tenant, project=project, codes=sorted(codes)):
+                project, admit = items[0][0], self.outbox.log_throttle.admit_for_tenant
+                if admit(self.tenant, "broadcast_commands_refused", project=project, codes=sorted(codes)):
                     _log.warning("broadcast_commands_refused", tenant=self.tenant, project=project, codes=dict(codes))
             if len(done) < len(targets) or (number != waiting[-1].number and time.monotonic() >= self.deadline_s):
                 self.is_behind = True

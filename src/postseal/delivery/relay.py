@@ -68,8 +68,6 @@ MAX_WOKEN_FOLLOWERS: Final = MAX_ENQUEUED // 2
 BATCH_BYTES: Final = 1024 * 1024
 """A batch takes no further new intent after this much data. Retries have a separate limit of half as much."""
 MAX_DETAIL_CHARACTERS: Final = 500
-MAX_LOGGED: Final = 10
-"""Lines per tenant and event in LOG_EVERY_S. An application can name another destination in each intent."""
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.relay")
 
@@ -323,18 +321,16 @@ class Relay:
 
     def _log_refusals(self, tenant: str, refused: Sequence[RefusedIntent]) -> None:
         """Log only the first and last of an intent's consecutive failures, in one line per destination and code."""
-
-        def admit(event: str) -> bool:
-            return any(self._log_throttle.admit(tenant=tenant, event=event, line=n) for n in range(MAX_LOGGED))
-
+        admit = partial(self._log_throttle.admit_for_tenant, tenant)
         groups: dict[tuple[str, str, EnqueueCode], list[RefusedIntent]] = {}
         for each in refused:
             groups.setdefault((each.project, each.destination, each.code), []).append(each)
         for cause, failed in groups.items():
             first = [each for each in failed if not each.tries and not each.is_abandoned]
-            if first and self._log_throttle.admit(tenant=tenant, cause=cause) and admit("intent_refused"):
+            if first and admit("intent_refused", cause=cause):
                 _log.warning("intent_refused", tenant=tenant, **_summarise(first))
-            if (last := [each for each in failed if each.is_abandoned]) and admit("intent_abandoned"):
+            last = [each for each in failed if each.is_abandoned]
+            if last and admit("intent_abandoned", delivery=last[0].delivery):
                 _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
 
     async def _take_unlocked(self, connection: Connection, tenant: str, only: UUID | None) -> list[WaitingIntent]:

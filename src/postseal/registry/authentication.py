@@ -160,7 +160,7 @@ class TokenVerifier:
             return None
         _, tenant, account, device, role, projects, is_revoked, is_fenced = row
         if is_revoked:  # This has its own log line, because anyone can use up the limit on `refused` lines.
-            if self._log_throttle.admit(credential=token.credential_id):
+            if self._log_throttle.admit_for_tenant(tenant, "revoked_credential_used", credential=token.credential_id):
                 _log.warning("revoked_credential_used", tenant=tenant, credential_id=str(token.credential_id))
             return None
         if is_fenced:

@@ -596,6 +596,18 @@ async def test_refused_commands_are_logged_once(outbox: Outbox, devices: list[De
     assert (entry["event"], entry["codes"]) == ("broadcast_commands_refused", {"expired": len(devices)})
 
 
+@pytest.mark.usefixtures("two_lines_per_tenant", "public_key")
+async def test_refused_commands_in_many_projects_do_not_flood_the_log(outbox: Outbox, access: Access):
+    for project in "abc":
+        new_destination(access, "d1", mode="pull", project=project)
+        await broadcasts.accept(outbox, TENANT, project, None, delivery_request("", expires_in_s=600), "owner-1")
+    with as_owner(access) as owner:
+        owner.execute("UPDATE broadcasts SET created_at = created_at - interval '1 hour'")
+    with capture_logs() as logs:
+        await drain(outbox)
+    assert [entry["event"] for entry in logs] == ["broadcast_commands_refused"] * 2
+
+
 @pytest.mark.usefixtures("devices")
 async def test_the_refused_commands_of_a_broadcast_share_one_audit_event(
     outbox: Outbox, access: Access, monkeypatch: pytest.MonkeyPatch

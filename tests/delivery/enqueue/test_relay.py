@@ -211,11 +211,11 @@ async def test_refusals_are_logged_once_for_each_destination(
 
 
 @pytest.mark.parametrize("event", ["intent_refused", "intent_abandoned"])
+@pytest.mark.usefixtures("two_lines_per_tenant")
 async def test_intents_for_many_destinations_do_not_flood_the_log(
     relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch, event: str
 ):
     monkeypatch.setattr("postseal.delivery.relay._log", log := CapturingLogger())
-    monkeypatch.setattr("postseal.delivery.relay.MAX_LOGGED", 2)
     monkeypatch.setattr(relay, "_log_throttle", Throttle(3_600))
     if event == "intent_abandoned":
         monkeypatch.setitem(MAX_TRIES, EnqueueCode.DESTINATION_UNKNOWN, 1)

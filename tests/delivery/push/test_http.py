@@ -36,6 +36,7 @@ from postseal.delivery.push import connections, http
 from postseal.delivery.push.http import MAX_RETRY_AFTER_S, PushRequest, classify_error
 from postseal.delivery.push.responses import Response, ResponseReader
 from postseal.delivery.push.secrets import Verifier, for_receiver
+from postseal.logs import Throttle
 from postseal.rules.delivery import ADVICE, MAX_REFUNDED_RETRIES, AttemptResult, Backoff, Code, Verdict, decide
 from postseal.rules.flow import Flow, Pause
 from until import LoopClock
@@ -222,6 +223,23 @@ async def test_each_failing_webhook_gets_its_own_advice_in_the_log():
             for name in ("orders", "billing", "billing", "search"):
                 await sender.send(to(receiver.url, destination=name, is_webhook=name != "orders"))
     assert [line.get("subscription") for line in logged] == [None, "billing", "search"]
+
+
+@pytest.mark.usefixtures("two_lines_per_tenant")
+async def test_many_failing_webhooks_do_not_flood_the_log():
+    async with receiving(response(500)) as receiver, local_sender() as sender:
+        with capture_logs() as logged:
+            for tenant, name in (("acme", "a"), ("acme", "b"), ("acme", "c"), ("beta", "d")):
+                await sender.send(to(receiver.url, tenant=tenant, destination=name, is_webhook=True))
+    assert [line["subscription"] for line in logged] == ["a", "b", "d"]
+
+
+@pytest.mark.usefixtures("two_lines_per_tenant")
+def test_a_cause_beyond_the_tenants_limit_is_logged_later(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.logs.time", Mock(monotonic=(clock := Mock())))
+    throttle = Throttle(every_s=86_400)
+    for clock.return_value, expected in ((0, "ab"), (3_600, "c")):
+        assert [name for name in "aabc" if throttle.admit_for_tenant("acme", "event", name=name)] == [*expected]
 
 
 async def test_each_cause_of_a_tls_failure_is_logged_once(monkeypatch: pytest.MonkeyPatch):

@@ -279,6 +279,18 @@ async def test_an_unsolicited_response_ends_reuse_for_its_tenant(at_once: bytes,
     assert [(log["event"], log["tenant"], log["destination"]) for log in logs] == [("extra_response", "acme", "erp")]
 
 
+@pytest.mark.usefixtures("two_lines_per_tenant")
+async def test_extra_responses_of_many_hosts_end_reuse_but_do_not_flood_the_log():
+    async with local_sender() as sender:
+        with capture_logs() as logs:
+            for number, tenant in enumerate(("acme", "acme", "acme", "beta"), 1):
+                async with receiving(NO_CONTENT * 2, NO_CONTENT, at=(f"127.0.0.{number}", 0)) as receiver:
+                    for _ in range(3):
+                        await sender.send(to(f"http://127.0.0.{number}:{receiver.port}/", tenant=tenant))
+                    assert receiver.connections == 3
+    assert [log["tenant"] for log in logs] == ["acme", "acme", "beta"]
+
+
 async def test_an_unsolicited_response_also_retires_the_other_idle_connections():
     twice = delayed(NO_CONTENT, idle := asyncio.Event(), NO_CONTENT)
     slow = delayed(b"", finish := asyncio.Event(), NO_CONTENT)

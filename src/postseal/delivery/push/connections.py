@@ -37,6 +37,7 @@ from postseal.delivery.push.responses import MAX_HEAD_BYTES, STATUS_LINE, NoResp
 from postseal.delivery.push.tls import HandshakesBusy, HandshakeThreads, Layer, Requester, read_leftover
 from postseal.errors import NO_ROUTE
 from postseal.limits import Cache, read_in_slice
+from postseal.logs import Throttle
 
 MAX_DRAINING = 64
 DRAIN_TIMEOUT_S = 1.0
@@ -273,6 +274,7 @@ class Pool:
         self._draining: dict[Pooled, asyncio.TimerHandle] = {}
         self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=SILENT_FOR_S, clock=time.monotonic)
         self._no_reuse = Cache[Origin, bool](entries=10_000, ttl_s=NO_REUSE_S, clock=time.monotonic)
+        self._log_throttle = Throttle(every_s=NO_REUSE_S)
 
     def close(self) -> None:
         """Close all connections and end the threads."""
@@ -381,6 +383,7 @@ class Pool:
         origin = connection.origin._replace(address=None)
         if not self._no_reuse.peek(origin):
             self._no_reuse.put(origin, value=True)
+        if self._log_throttle.admit_for_tenant(origin.tenant, "extra_response", origin=origin):
             advice = (
                 "The receiver responded twice to one request, so refused pushes may have counted as delivered. "
                 "Fix the receiver, and check it for missing data."

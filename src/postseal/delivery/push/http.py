@@ -218,7 +218,9 @@ class HttpSender:
         advice = result.advice or (None if request.is_test or result.throttled else advise(result.code, result.status))
         # A webhook has no test command, so only the log shows its advice.
         webhook = request.is_webhook and (request.project, request.destination)
-        if advice and self._log_throttle.admit(tenant=request.tenant, webhook=webhook, why=advice):
+        if advice and self._log_throttle.admit_for_tenant(
+            request.tenant, "attempt_failed", webhook=webhook, why=advice
+        ):
             names = {"tenant": request.tenant, "project": request.project}
             names["subscription" if request.is_webhook else "destination"] = request.destination
             if request.is_webhook:
