@@ -534,6 +534,28 @@ async def test_hanging_or_absent_proxy_is_our_fault_but_a_hanging_receiver_is_no
     assert (await push(url, proxy="http://127.0.0.1:9")).ours
 
 
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("host", ["a.example", "127.0.0.1"])
+async def test_the_advice_for_a_timeout_names_the_proxy_if_it_chooses_the_address(
+    monkeypatch: pytest.MonkeyPatch, scheme: str, host: str
+):
+    async def connect_forever(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if proxy.requests[-1].line.startswith("OPTIONS"):
+            writer.write(NO_CONTENT)
+        else:
+            clock.advance(600)
+
+    clock = LoopClock(monkeypatch)
+    monkeypatch.setattr(connections, "PROXY_CHECK_TIMEOUT_S", 30)
+    monkeypatch.setattr("postseal.delivery.push.http.was_frozen_at", Mock(return_value=False))
+    async with receiving(connect_forever) as proxy:
+        with capture_logs() as logged:
+            result = await push(f"{scheme}://{host}/", proxy=proxy.origin, proxy_resolves=True)
+    assert (result.code, result.ours) == (Code.SEND_TIMEOUT if scheme == "http" else Code.CONNECT_TIMEOUT, False)
+    assert ["proxy's connect timeout" in line["advice"] for line in logged] == [host == "a.example"]
+
+
 @pytest.mark.parametrize("is_proxy_down", [False, True])
 async def test_a_tunnel_that_closes_during_the_handshake_is_our_fault_if_the_proxy_is_down(is_proxy_down: bool):
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

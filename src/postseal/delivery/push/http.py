@@ -270,6 +270,11 @@ class HttpSender:
             error.__traceback__ = None  # A reference cycle through this frame would keep the request's body.
             if was_frozen:
                 return replace(result, advice=f"the request timed out because {FROZEN}: {FROZEN_ADVICE}")
+            # Without a tunnel, nothing shows whether the proxy has reached the receiver.
+            has_tunnel = attempt.is_connected and attempt.origin.tls
+            if isinstance(error, TimeoutError) and self.pool.proxy and not (attempt.origin.address or has_tunnel):
+                advice = "The proxy may be waiting for a silent address: set the proxy's connect timeout well below"
+                return replace(result, advice=f"{advise(result.code, None)}. {advice} send_timeout_s.")
             return result
 
     async def _list_origins(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[Origin]:
