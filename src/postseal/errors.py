@@ -21,6 +21,7 @@ UNKNOWN_PATH: Final = "there is no such path: see /docs"  # Clients recognise th
 INVALID_JSON: Final = "is not valid JSON"  # Clients recognise this end of a detail of `request_invalid`.
 TENANT_FENCED: Final = "the tenant is moving, has moved to another cell, is being deleted, or was deleted"
 PARTLY_DONE: Final = "The change may be partly done. Repeating it is safe"
+DEVICES_SKIPPED: Final = "the broadcast skipped devices that are unknown, are retired or have no pull destination"
 NO_THREAD: Final = "Cannot start a thread. Raise the limit on threads: `ulimit -u` or TasksMax"
 FREE_SPACE: Final = "Free some space (`df -h`) or inodes (`df -i`)"
 PORT_IN_USE: Final = "Stop the other program, or choose another port with {option}."

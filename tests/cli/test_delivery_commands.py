@@ -45,7 +45,7 @@ def test_local_and_remote_commands_agree(
             assert "either" in run(*send).err
             assert run(*send, "--all").document["devices"] == 0
             sent = run(*send, "--device", "nobody")
-            assert "unknown, retired or without a pull destination, such as nobody" in sent.err
+            assert "unknown, are retired or have no pull destination, such as nobody" in sent.err
             shown = run("broadcast", "show", "acme", "apollo", json.loads(sent.out)["broadcast"]).text
             assert "destination_unknown" in shown
             assert "proposal-decision" in shown

@@ -21,6 +21,7 @@ from postseal.device.interrupts import Latch
 from postseal.device.network.connection import TlsCache
 from postseal.device.network.failover import LastResponse
 from postseal.errors import (
+    DEVICES_SKIPPED,
     PATTERNS,
     PostsealError,
     Reason,
@@ -464,8 +465,7 @@ def _path_of(command: str) -> str:
 
 def _warn_of_skipped(sent: Broadcast) -> Broadcast:
     if sent.unknown:
-        problem = "the broadcast skipped devices that are unknown, retired or without a pull destination"
-        log.warning("postseal: %s, such as %s", problem, ", ".join(sent.unknown))
+        log.warning("postseal: %s, such as %s", DEVICES_SKIPPED, ", ".join(sent.unknown))
     return sent
 
 

@@ -22,7 +22,7 @@ from postseal.delivery.deliveries import AttemptLimit, check_data, find_left_dev
 from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
-from postseal.errors import Reason, Refused, Unavailable
+from postseal.errors import DEVICES_SKIPPED, Reason, Refused, Unavailable
 from postseal.registry.fields import Id, IdempotencyKey, Limit, ProjectId, Request, Result, Uuid, doc, milliseconds
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
@@ -329,8 +329,7 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
     if accepted.new and operator.gate.is_disk_low():
         operator.warnings.add(WAITS_FOR_SPACE)
     if accepted.unknown:
-        problem = "the broadcast skipped devices that are unknown, retired or without a pull destination"
-        operator.warnings.add(f"{problem}, such as {', '.join(accepted.unknown)}")
+        operator.warnings.add(f"{DEVICES_SKIPPED}, such as {', '.join(accepted.unknown)}")
     if accepted.new and left:
         problem = f"some devices have left this project, such as {', '.join(left)}"
         operator.warnings.add(f"{problem}: their commands wait until you invite them again")
