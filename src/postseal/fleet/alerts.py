@@ -35,6 +35,7 @@ from postseal.logs import logging_errors
 from postseal.registry import signing_keys
 from postseal.registry.fields import Id, Limit, ProjectFilter, ProjectId, Request, Result, doc
 from postseal.registry.operation import DEFAULT_LIMIT, Operator, operation
+from postseal.registry.presence import OUTAGE_AFTER, OUTAGE_COPIED_FOR
 from postseal.rules.delivery import EnqueueCode
 from postseal.tasks import repeating
 from postseal.wire.envelope import MAX_INTEGER
@@ -116,29 +117,28 @@ INSERT INTO alert_feeds (tenant)
 (SELECT tenant FROM tenants EXCEPT SELECT tenant FROM alert_feeds EXCEPT SELECT tenant FROM fences) ORDER BY tenant
 ON CONFLICT DO NOTHING
 """
-# Rounds are a minute apart, and RELEASE_TENANT subtracts another minute. So 130 seconds without any evaluation count as
-# an outage of the service. One tenant's evaluations cannot show an outage: their gap grows with the number of tenants.
+# One tenant's evaluations cannot show an outage: their gap grows with the number of tenants.
 RECORD_OUTAGE: LiteralString = """
 UPDATE alert_feeds SET resumed_at = now()
 WHERE tenant IN (
     SELECT tenant FROM alert_feeds
-    WHERE NOT EXISTS (SELECT FROM alert_feeds WHERE evaluated_at > now() - interval '130 seconds')
+    WHERE NOT EXISTS (SELECT FROM alert_feeds WHERE evaluated_at > now() - {after})
       AND isfinite(evaluated_at) AND tenant NOT IN (SELECT tenant FROM fences)
     FOR NO KEY UPDATE SKIP LOCKED
 )
-"""
+""".replace("{after}", OUTAGE_AFTER)
 # RECORD_OUTAGE skips a tenant whose evaluation is running. The next round copies the time from the other tenants.
 # An older time is ignored, because a tenant may have brought it from another cell.
 COPY_OUTAGE: LiteralString = """
 WITH latest AS (
-    SELECT max(resumed_at) FROM alert_feeds WHERE resumed_at BETWEEN now() - interval '5 minutes' AND now()
+    SELECT max(resumed_at) FROM alert_feeds WHERE resumed_at BETWEEN now() - {copied_for} AND now()
 )
 UPDATE alert_feeds SET resumed_at = (TABLE latest)
 WHERE tenant IN (
     SELECT tenant FROM alert_feeds WHERE resumed_at < (TABLE latest) AND tenant NOT IN (SELECT tenant FROM fences)
     FOR NO KEY UPDATE SKIP LOCKED
 )
-"""
+""".replace("{copied_for}", OUTAGE_COPIED_FOR)
 # A claim only spreads tenants over processes, and is not a lock. The second comparison handles a clock set back.
 CLAIM_TENANT: LiteralString = """
 UPDATE alert_feeds SET evaluated_at = now()

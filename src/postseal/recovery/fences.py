@@ -24,6 +24,7 @@ from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
 from postseal.recovery.cells import Cell, conflict, open_cell
 from postseal.registry.operation import record_event
+from postseal.registry.presence import OUTAGE_AFTER, OUTAGE_COPIED_FOR
 from postseal.registry.retention import is_on_hold
 
 DRAIN_S = 30.0
@@ -65,11 +66,11 @@ UPDATE enqueue_logins SET projects = projects WHERE tenant = %(tenant)s AND tena
 # `alerts.COPY_OUTAGE` would apply a more recent time to all tenants.
 DELETE_FENCE: LiteralString = """
 WITH resumed AS (
-    UPDATE alert_feeds SET resumed_at = greatest(resumed_at, now() - interval '5 minutes')
-    WHERE tenant = %(tenant)s AND evaluated_at < now() - interval '130 seconds'
+    UPDATE alert_feeds SET resumed_at = greatest(resumed_at, now() - {copied_for})
+    WHERE tenant = %(tenant)s AND evaluated_at < now() - {after}
 )
 DELETE FROM fences WHERE tenant = %(tenant)s
-"""
+""".replace("{copied_for}", OUTAGE_COPIED_FOR).replace("{after}", OUTAGE_AFTER)
 # Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.
 END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
 FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"

@@ -55,6 +55,7 @@ from postseal.recovery.fences import (
     set_fence,
 )
 from postseal.recovery.watchdog import DiskLow
+from postseal.registry.presence import OUTAGE_COPIED_FOR
 from postseal.registry.signing_keys import PemFolder, SigningFailed, folder_of, path_of
 from postseal.registry.tenants import CAN_INSERT
 from postseal.settings import Settings
@@ -440,8 +441,8 @@ UPDATE tenants SET went_back_at = (
 """
 # `alerts.COPY_OUTAGE` would apply a more recent outage of the source to all tenants of the target.
 BACKDATE_OUTAGE: LiteralString = """
-UPDATE alert_feeds SET resumed_at = least(resumed_at, now() - interval '5 minutes') WHERE tenant = %(tenant)s
-"""
+UPDATE alert_feeds SET resumed_at = least(resumed_at, now() - {copied_for}) WHERE tenant = %(tenant)s
+""".replace("{copied_for}", OUTAGE_COPIED_FOR)
 IDENTITY_COLUMNS: LiteralString = """
 SELECT relname, attname, pg_get_serial_sequence(relname::text, attname)
 FROM pg_class c JOIN pg_attribute ON attrelid = c.oid

@@ -31,6 +31,12 @@ MAX_FAILING_TENANTS: Final = 3  # This many failures in a row indicate a fault o
 LAST_FLUSH_TIMEOUT_S: Final = 0.5
 ROLLED_BACK: Final = (DatabaseBusy, psycopg.Error)  # After any other error, the write may have committed.
 
+# Devices cannot be seen during an outage of the service. Alerts and tenant moves must agree on these intervals.
+OUTAGE_AFTER: LiteralString = "interval '130 seconds'"
+"""A longer time without an evaluation is an outage. Rounds are 60 s apart, and `alerts.RELEASE_TENANT` adds 60 s."""
+OUTAGE_COPIED_FOR: LiteralString = "interval '5 minutes'"
+"""For this long after the end of one tenant's outage, `alerts.COPY_OUTAGE` applies the outage to all tenants."""
+
 _log = structlog.get_logger("postseal.presence")
 
 
