@@ -18,7 +18,7 @@ from postseal.device.receiving.commands import Command, Handlers, call_handler
 from postseal.device.receiving.dispatch import ReceiveReport
 from postseal.device.receiving.receive import BLOCK_ENDED
 from postseal.device.sending.outbox import Outbox
-from postseal.device.storage.files import DESCRIPTOR_ADVICE
+from postseal.device.storage.files import NO_DESCRIPTOR
 from postseal.device.storage.locks import HomeReplaced
 from postseal.device.storage.store import Store
 from postseal.device.system import forward_exit, is_interruption, start_timer
@@ -279,7 +279,7 @@ def pause_after(error: BaseException, backoff: Backoff, failures: int) -> float:
     if isinstance(error, Unreachable):
         return backoff.pause_after(error)
     log_internal(error)
-    is_shortage = isinstance(error, OutboxFull) or getattr(error, "advice", "") in DESCRIPTOR_ADVICE.values()
+    is_shortage = isinstance(error, OutboxFull) or getattr(error, "code", "") == NO_DESCRIPTOR
     return min(failures * backoff.pause_s(None), DISK_PAUSE_S if is_shortage else ERROR_PAUSE_S)
 
 

@@ -30,6 +30,7 @@ SPACE_ADVICE: Final = (
     "Free some space, or stop the application and move the device's home to a larger disk."
     " If `df` shows free space, check `df -i`, the quota and `ulimit -f`."
 )
+NO_DESCRIPTOR: Final = "no_descriptor"  # The code of a HomeUnusable while no file descriptor is free.
 DESCRIPTOR_ADVICE: Final = {number: f"{remedy.capitalize()}." for number, remedy in DESCRIPTOR_REMEDIES.items()}
 DISK_ADVICE: Final = {
     **dict.fromkeys(NO_SPACE, SPACE_ADVICE),
@@ -59,7 +60,7 @@ def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
     if error.errno == errno.ENOSPC and system.lacks_inodes(path.parent):
         advice = INODE_ADVICE
     if error.errno in DESCRIPTOR_ADVICE:  # Any other file would fail too.
-        return HomeUnusable(f"no file descriptor is free: {error.strerror}", advice)
+        return HomeUnusable(f"no file descriptor is free: {error.strerror}", advice, code=NO_DESCRIPTOR)
     if error.errno == errno.EROFS:  # The error often names a lock file, which is not the cause.
         return HomeUnusable(f"{path} cannot be {action}, because its disk is read-only", advice)
     return HomeUnusable(f"{error.filename or path} cannot be {action}: {error.strerror}", advice)
