@@ -107,6 +107,44 @@ def test_a_rotation_that_the_service_has_accepted_finishes_without_the_old_key(
     assert (after.keyid, after.rotating) == ((before.rotating, None) if arrives else (before.keyid, before.rotating))
 
 
+def lose_the_new_key(home: Path, monkeypatch: pytest.MonkeyPatch, *, arrives: bool) -> Path:
+    """Interrupt a rotation, and move its key's file away. Return the file's new path."""
+    with Device(home) as device:
+        cut_at(monkeypatch, KEYS, arrives=arrives)
+        with pytest.raises(Unreachable):
+            device.rotate_key()
+        return (home / "keys" / f"{device.status().identity.rotating}.pem").move_into(home.parent)
+
+
+def test_a_rotation_starts_again_if_its_unregistered_key_is_lost(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the status advised a new code, although the current key was active."""
+    lose_the_new_key(home, monkeypatch, arrives=False)
+    device = opened(home)
+    old = device.status().identity.keyid
+    device.sync()
+    assert device.status().conditions == []
+    assert keyids(plane) == {old: "retiring", device.status().identity.keyid: "active"}
+
+
+def test_a_rotation_waits_for_its_lost_key_if_the_service_has_registered_it(
+    home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """The retiring key cannot register another one. Regression: `rotate_key` forgot the key and the warning."""
+    lost = lose_the_new_key(home, monkeypatch, arrives=True)
+    device = opened(home)
+    with pytest.raises(KeyUnusable, match="Restore the key, or ask an operator for a code"):
+        device.rotate_key()
+    send(device, 1)
+    assert device.sync().acknowledged == 1
+    [condition] = device.status().conditions
+    assert "Restore the key, or ask an operator for a code" in condition.advice
+    lost.move_into(home / "keys")
+    opened(home).sync()
+    assert (device.status().identity.keyid, device.status().conditions) == (lost.stem, [])
+
+
 def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane: Plane, device: Device):
     old = device.status().identity.keyid
     plane.revoke_key(old)
@@ -226,7 +264,8 @@ def test_a_next_credential_that_was_revoked_is_replaced(plane: Plane, device: De
 def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: pytest.MonkeyPatch):
     """The key of an unfinished rotation is no longer readable."""
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
-    device._store.write("UPDATE device SET rotating = 'gone'")
+    device._store.write("UPDATE device SET rotating = 'unreadable'")
+    (file := device._home.keys / "unreadable.pem").mkdir()
     before = make_due(device)
     send(device, 1)
     assert device.sync().acknowledged == 1
@@ -234,7 +273,9 @@ def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: 
     assert read_identity(device._store).credential != before
     [condition] = device.status().conditions
     assert "the device's key is not renewed yet" in condition.text
-    device.rotate_key()
+    assert "If the key is lost, delete the file" in condition.advice
+    file.rmdir()
+    device.sync()
     assert device.status().conditions == []
 
 

@@ -431,22 +431,9 @@ class Renewer:
     def rotate_key(self) -> str:
         """Switch to a new key and return its id. Raises Unreachable, NotEnrolled and HomeUnusable."""
         with self._home.lock("renewing"):
-            identity = read_identity(self._store)
-            signer, key = self._find_signer(identity), None  # Fail before a rotation is recorded.
-            if identity.rotating:
-                try:
-                    key = self._keys.find(identity.rotating)
-                except KeyUnreadable as error:  # The service may have accepted this key, and retired the current one.
-                    advice = "Check its owner, and this disk: see `dmesg`. If the key is lost, delete the file."
-                    raise KeyUnusable(error.problem, advice) from None
-                except KeyUnusable:
-                    pass
-            if key is None:
-                with self._keys.generating(partial(self._store.query, IS_ROTATING)) as key:
-                    self._store.write("UPDATE device SET rotating = ?", key.keyid)
-            self._switch_key(key, signer, identity)
+            keyid = self._rotate(read_identity(self._store))
             self._home.conditions.clear("renewal of the key")
-            return key.keyid
+            return keyid
 
     def send_signed(self, post: Callable[[], Response], stop: threading.Event | None) -> Response:
         """Make a signed request, and repeat it if its key was refused and could be registered or replaced.
@@ -529,7 +516,26 @@ class Renewer:
 
     def _finish_rotation(self, identity: Identity) -> None:
         if identity.rotating is not None:
-            self._switch_key(self._keys.find(identity.rotating), self._find_signer(identity), identity)
+            self._rotate(identity)
+
+    def _rotate(self, identity: Identity) -> str:
+        """Finish the interrupted rotation, or start one if there is none or its key is lost. Return the key's id."""
+        signer, key = self._find_signer(identity), None  # Fail before a rotation is recorded.
+        if identity.rotating:
+            try:
+                key = self._keys.find(identity.rotating)
+            except KeyUnreadable as error:  # The service may have accepted this key, and retired the current one.
+                advice = "Check its owner, and this disk: see `dmesg`. If the key is lost, delete the file."
+                raise KeyUnusable(error.problem, advice) from None
+            except KeyUnusable:
+                # If the service has accepted the lost key, the current key is retiring and cannot register another.
+                if self._register(signer, signer, identity) not in ("", Reason.KEY_UNKNOWN):
+                    raise
+        if key is None:
+            with self._keys.generating(partial(self._store.query, IS_ROTATING)) as key:
+                self._store.write("UPDATE device SET rotating = ?", key.keyid)
+        self._switch_key(key, signer, identity)
+        return key.keyid
 
     def _find_signer(self, identity: Identity) -> SigningKey:
         """Return the current key. If it is unusable, return the key of a rotation that the service has accepted."""
