@@ -24,7 +24,14 @@ from postseal.device.logs import get_logger
 from postseal.device.network.connection import TlsCache
 from postseal.device.network.failover import MAX_ADDRESSES, LastResponse
 from postseal.device.network.http import Backoff, HttpClient, Session, is_allowed_url
-from postseal.device.network.responses import ForeignResponse, Response, Throttled, printable, read_retry_after_s
+from postseal.device.network.responses import (
+    ForeignResponse,
+    Problem,
+    Response,
+    Throttled,
+    printable,
+    read_retry_after_s,
+)
 from postseal.errors import (
     INVALID_JSON,
     RETRIES,
@@ -155,7 +162,7 @@ class Transport:
         self._client.close()
 
     @hides_locals
-    def call[T](  # noqa: PLR0915 - one retry loop that reads in order
+    def call[T](
         self,
         method: str,
         path: str,
@@ -210,17 +217,8 @@ class Transport:
                     if scaled:
                         self._on_page()
                     return result
-                # Another address may belong to another cell, so only a 401 from the last working one is final.
-                is_temporary = problem.reason == Reason.UNAUTHENTICATED and self._client.failover.has_moved
-                # A full queue empties only when its device returns. Waiting would delay the calls for other devices.
-                if not (problem.retryable or is_temporary) or problem.reason == Reason.DESTINATION_FULL:
-                    raise _refusal(problem.reason, problem.detail, doubt)
-                if problem.writes_refused and not retries:
-                    raise WritesRefused(printable(problem.detail))
                 reason, is_fenced = problem.reason, problem.tenant_fenced
-                detail = problem.detail and f" ({problem.detail.rstrip('.')})"
-                advice = BODY_ADVICE if reason in BODY_FAULTS else ""
-                raise Unreachable(f"the service responded with {reason}{detail}", response.retry_after_s, advice)
+                raise self._explain_problem(problem, response.retry_after_s, doubt, retries=retries)
             except Unreachable as error:
                 if isinstance(error, RequestLost) or reason == Reason.UNAVAILABLE:
                     doubt = if_unknown
@@ -241,6 +239,21 @@ class Transport:
                 log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
         raise Unavailable(f"The client is closed. Create a new one. {doubt}".rstrip())
+
+    def _explain_problem(
+        self, problem: Problem, retry_after_s: float | None, doubt: str, *, retries: bool
+    ) -> Exception:
+        """Return the error for the service's problem document. It is Unreachable if the call may try again."""
+        # Another address may belong to another cell, so only a 401 from the last working one is final.
+        is_temporary = problem.reason == Reason.UNAUTHENTICATED and self._client.failover.has_moved
+        # A full queue empties only when its device returns. Waiting would delay the calls for other devices.
+        if not (problem.retryable or is_temporary) or problem.reason == Reason.DESTINATION_FULL:
+            return _refusal(problem.reason, problem.detail, doubt)
+        if problem.writes_refused and not retries:
+            return WritesRefused(printable(problem.detail))
+        detail = problem.detail and f" ({problem.detail.rstrip('.')})"
+        advice = BODY_ADVICE if problem.reason in BODY_FAULTS else ""
+        return Unreachable(f"the service responded with {problem.reason}{detail}", retry_after_s, advice)
 
     def _on_page(self) -> None:
         self.is_rate_limited, self._is_throttled = self._is_throttled, False

@@ -35,7 +35,9 @@ CHANGED_HEADERS: Final[dict[str, str]] = {  # The client always sends these head
 Unsigned = Annotated[int, msgspec.Meta(ge=0, le=MAX_INTEGER)]
 
 
-class _Problem(msgspec.Struct, frozen=True, rename="camel"):
+class Problem(msgspec.Struct, frozen=True, rename="camel"):
+    """The service's problem document."""
+
     type: str
     reason: Annotated[str, msgspec.Meta(pattern=r"^[a-z_]{1,64}\Z")]
     status: int | None = None
@@ -50,7 +52,7 @@ class _Problem(msgspec.Struct, frozen=True, rename="camel"):
 class Response:
     """A problem document from the service, or a successful response that is not decoded yet."""
 
-    problem: _Problem | None
+    problem: Problem | None
     body: bytes = field(repr=False)
     retry_after_s: float | None
     now_ms: int | None  # By the service's clock.
@@ -270,7 +272,7 @@ def parse(
     if is_success and headers.get_content_type() in ("application/json", "application/x-ndjson"):
         return Response(None, raw, None, now_ms, report)
     with suppress(ValueError, RecursionError):
-        problem = msgspec.json.decode(raw, type=_Problem)
+        problem = msgspec.json.decode(raw, type=Problem)
         is_problem = not is_success and is_problem_document(headers) and problem.type == f"/problems/{problem.reason}"
         # After a timeout, a proxy may request its error page from the service, with this request's nonce.
         if is_problem and problem.status in (None, status):
