@@ -612,6 +612,19 @@ def test_an_interrupt_as_a_deadline_starts_leaves_no_watcher(monkeypatch: pytest
     until(lambda: not watchers[0].is_alive(), within_s=10)
 
 
+def test_a_time_limit_that_ends_as_a_thread_starts_keeps_its_error(monkeypatch: pytest.MonkeyPatch):
+    start, has_run = threading._start_joinable_thread, threading.Event()
+
+    def start_then_interrupt(*arguments: Any, **options: Any) -> None:
+        start(*arguments, **options)
+        assert has_run.wait(WAIT_LIMIT_S)
+        raise TimeoutError
+
+    monkeypatch.setattr(threading, "_start_joinable_thread", start_then_interrupt)
+    with pytest.raises(TimeoutError):
+        system.start_timer(0, has_run.set)
+
+
 def test_a_closed_connection_may_be_a_rate_limit():
     def close(connection: socket.socket) -> None:
         read_request(connection)
