@@ -168,6 +168,13 @@ def test_a_full_log_does_not_fail_a_change(device: Machine, command: str):
         assert subprocess.run(words, stdout=full, stderr=full, check=False, env={}).returncode == 0
 
 
+def test_a_sync_succeeds_if_its_rejected_event_has_arrived_since(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    """During the roll-out of a kind, one process may refuse an event that the next accepts."""
+    monkeypatch.setattr(client.Device, "sync", Mock(return_value=SyncReport(acknowledged=2, rejected=1)))
+    synced = device("sync")
+    assert (synced.code, synced.err) == (0, "")
+
+
 def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine, operator: Cli, tenant: str):
     device("send", "acme.reading", '{"celsius":21}')
     device("send", "heartbeat", HEARTBEAT)

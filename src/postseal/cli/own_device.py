@@ -438,12 +438,14 @@ def _sync(args: Namespace) -> None:
     known = {(each.subject, each.code): str(each) for each in conditions}  # The status has the most current advice.
     for project, reason in report.blocked.items():
         say(known.get((f"project {project}", reason)) or ". ".join(explain_blocked(project, reason)))
-    if report.rejected:
+    # An event of an unknown kind may have been accepted later in this run.
+    rejections = [each for each in conditions if each.code == "events_rejected"]
+    if report.rejected and rejections:
         problems.append(rejected_condition(report.rejected))
     # These conditions do not fail the sync. A stuck or missing receiver cannot log its own problem.
     notes = [c for c in conditions if c.subject in (TRANSPORT, LATENCY) or (c.subject, c.code) in IDLE_RECEIVERS]
     if not report.rejected:  # Another run got the verdict, and a job may delete the home after this sync.
-        notes += [each for each in conditions if each.code == "events_rejected"]
+        notes += rejections
     for problem in (*problems, *notes):
         say(str(problem))
     if Counter(list_losses(home.database)) - earlier_losses:  # Only this run fails, because the device works again.
