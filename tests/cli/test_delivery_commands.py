@@ -89,6 +89,13 @@ def test_the_credential_is_not_sent_to_a_receiver(cli: Cli, monkeypatch: pytest.
     assert "use --service-url" in ran.err
 
 
+def test_a_url_that_is_not_the_configured_service_may_be_a_receiver(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", "secret")
+    monkeypatch.setenv("POSTSEAL_URL", "https://postseal.example")
+    ran = cli("destination", "enable", "acme", "apollo", "orders", "--url", "http://127.0.0.1:1")
+    assert (ran.code, "use --service-url" in ran.err) == (2, True)
+
+
 def test_the_credential_is_not_sent_to_a_second_receiver(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", "secret")
     urls = ("--webhook-url", "https://a.example/", "--url", "http://127.0.0.1:1/hook")

@@ -311,8 +311,8 @@ def _remote_parameters(operation: AnyOperation, *, has_url_field: bool) -> Itera
         description = "Not allowed, because it could mean the receiver."
         yield Parameter("--url", description, dest="either_url", metavar="URL", type=_refuse_receiver_url)
     elif {"webhook", "destination"} & set(operation.command.split()):
-        description = "Short for --service-url, for a URL without a path."
-        yield Parameter("--url", description, dest="service_url", metavar="URL", type=_refuse_url_with_path)
+        description = "Short for --service-url, unless the URL may be a receiver's."
+        yield Parameter("--url", description, dest="service_url", metavar="URL", type=_require_service_url)
     else:
         names = "--url --service-url"
     yield Parameter(names, "Use this service, not the database.", dest="service_url", metavar="URL")
@@ -324,14 +324,16 @@ def _refuse_receiver_url(_url: str) -> NoReturn:
     raise ArgumentTypeError("the test uses the destination's own URL. To name the service, use --service-url")
 
 
-def _has_path(url: str) -> bool:
-    """Most receivers have a path, and most services have none."""
+def _may_be_receiver(url: str) -> bool:
+    """POSTSEAL_URL names the user's service. Without it, guess: most receivers have a path, and most services none."""
+    if service := os.environ.get("POSTSEAL_URL"):
+        return url.rstrip("/") != service.rstrip("/")
     return "/" in url.partition("//")[2].rstrip("/")
 
 
-def _refuse_url_with_path(url: str) -> str:
-    if _has_path(url):
-        raise ArgumentTypeError("a URL with a path may be a receiver's. To name the service, use --service-url")
+def _require_service_url(url: str) -> str:
+    if _may_be_receiver(url):
+        raise ArgumentTypeError("this URL may be a receiver's. To name the service, use --service-url")
     return url
 
 
@@ -400,7 +402,7 @@ def _assign_url(usage: Usage, given: dict[str, Any], service: str | None, url: s
             _request(usage, given)
         except UsageError:  # The command is incomplete without a webhook.
             return None, url
-    elif service is None and not _has_path(url):
+    elif service is None and not _may_be_receiver(url):
         return url, given["url"]
     raise UsageError(f"--url is ambiguous here: {advice}")
 
