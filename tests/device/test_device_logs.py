@@ -1,6 +1,9 @@
 """An application's log handler can neither break the clients nor keep them busy."""
 
 import logging
+import os
+import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,6 +18,7 @@ from postseal.device import Device, OutboxFull, Reject
 from postseal.device.receiving.commands import Command, run_handler
 from postseal.device.sending import sender
 from postseal.device.storage.conditions import Conditions, condition_log
+from until import WAIT_LIMIT_S
 
 
 def add_handler(monkeypatch: pytest.MonkeyPatch, emit: Callable[[logging.LogRecord], object]) -> Mock:
@@ -37,6 +41,18 @@ def test_a_failing_log_handler_does_not_repeat_a_command(
         assert commands.status(command).done
     [record] = emit.call_args.args
     assert (record.name, record.filename) == ("postseal.device", "commands.py")
+
+
+def test_a_stderr_that_nobody_reads_does_not_stop_a_background_thread(monkeypatch: pytest.MonkeyPatch):
+    reading, writing = os.pipe()
+    with open(writing, "w") as stderr, open(reading, "rb") as pipe, monkeypatch.context() as patch:  # noqa: PTH123
+        patch.setattr(sys, "stderr", stderr)
+        patch.setattr(condition_log, "propagate", False)  # No handler is left, as if logging were not configured.
+        thread = threading.Thread(target=condition_log.warning, args=["line " * 100_000])
+        thread.start()
+        thread.join(WAIT_LIMIT_S)
+        assert not thread.is_alive()
+        assert pipe.read(10) == b"line line "
 
 
 @pytest.mark.parametrize("log", [condition_log, transport.log], ids=lambda log: log.name)

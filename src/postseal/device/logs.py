@@ -1,10 +1,13 @@
 """The clients' loggers. An application's log handlers and filters may raise, block, or call `send`."""
 
 import logging
+import select
+import sys
 import threading
 from collections.abc import Collection, Generator
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from typing import Final
 
 from postseal.device.system import forward_exit, is_interruption, thread_state
@@ -14,6 +17,7 @@ MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper recor
 BUSY_HANDLER_S: Final = 0.1
 STUCK_HANDLER_S: Final = 5.0
 MAX_SHOWN_PROJECTS: Final = 10
+PIECE_CHARACTERS: Final = 1_000  # A writable pipe has room for 4 KiB.
 
 
 def name_projects(projects: Collection[str]) -> str:
@@ -53,7 +57,10 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
             if record.exc_info and (logged := record.exc_info[1]) is not None:
                 hide_locals(logged)
                 record.exc_info = (type(logged), logged, logged.__traceback__)
-            _call_handlers(logger, record)
+            if logger.hasHandlers() or threading.current_thread() is threading.main_thread():
+                _call_handlers(logger, record)
+            elif logger.filter(record):
+                _print_unless_blocked(record)
         except BaseException as error:
             if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
                 raise  # A signal handler may be ending the program.
@@ -79,6 +86,18 @@ def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
         for handler in (*handlers, logging.lastResort):
             if handler and handler not in stuck and record.levelno >= handler.level:
                 handler.handle(record)
+
+
+def _print_unless_blocked(record: logging.LogRecord) -> None:
+    """Replace `logging.lastResort`. An application that configures no logging may have a stderr that nobody reads."""
+    if not (sys.stderr and (handler := logging.lastResort) and record.levelno >= handler.level):
+        return
+    for piece in batched(f"{handler.format(record)}\n", PIECE_CHARACTERS, strict=False):
+        with suppress(OSError, ValueError, TypeError):  # Not every stream can be polled.
+            if not select.select([], [sys.stderr], [], BUSY_HANDLER_S)[1]:
+                return
+        sys.stderr.write("".join(piece))
+        sys.stderr.flush()
 
 
 def _stays_locked(handler: logging.Handler, timeout_s: float) -> bool:
