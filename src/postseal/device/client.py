@@ -264,8 +264,9 @@ class Device:
         """Handle due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
 
         A call can end while commands wait, for example after 100 claims. To drain them, repeat it until `claimed` is 0.
-        `handler` is a function, or a mapping from kinds to functions. Its return value, None or a dict of up to 16 KiB
-        as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
+        `handler` is a function, or a mapping from kinds to functions. Its return value, None or a dict, goes to the
+        sender. If the dict has a non-ASCII key or exceeds 16 KiB as JSON, the sender gets the code `value_invalid`.
+        Reject refuses a command permanently, and any other exception causes a later retry.
         A returned future is not awaited, so the command succeeds at once. Return its `result()` to wait for the work.
         To end the call from a signal handler, call `sys.exit` or raise another BaseException that is not an Exception.
         Handlers run in the calling thread, so a slow one delays all projects. `connected()` keeps projects independent.
