@@ -21,6 +21,7 @@ import psycopg
 import pytest
 import structlog
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg_pool import PoolTimeout
 from structlog.testing import capture_logs
 
 from fleet import as_owner, enrol
@@ -770,6 +771,14 @@ async def test_a_pooler_that_changes_to_statement_mode_fails_a_request_at_once(s
         await single.exchange(work, tenant=None, kind="step")
     assert [line["why"] for line in logged] == [why := f"{refusal}. Set PgBouncer's pool_mode to transaction"]
     assert pool.explain_failure(session.NotConnected(why)) == why
+
+
+async def test_a_standby_stays_the_cause_if_the_last_retry_gets_no_connection(single: Database):
+    work = AsyncMock(side_effect=[transaction.NotPrimary(), PoolTimeout("couldn't get a connection after 0.01 sec")])
+    with capture_logs() as logged, pytest.raises(Unavailable) as raised:
+        await single.exchange(work, tenant=None, kind="step")
+    assert isinstance(raised.value.__context__, transaction.NotPrimary)
+    assert [line["error"] for line in logged] == ["NotPrimary"]
 
 
 async def test_a_login_that_times_out_closes_its_socket():

@@ -26,6 +26,7 @@ from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     Connection,
     NotBegun,
+    NotPrimary,
     discard,
     has_ended,
     in_transaction,
@@ -472,14 +473,7 @@ class Database:
         try:
             async with self._shares.permit(tenant):
                 is_late = give_up_s - clock() < POOL_WAIT_S / 2
-                while True:
-                    try:
-                        async with self._borrow(give_up_s - clock()) as connection:
-                            return await within_deadline(connection, run(connection), DATABASE_DEADLINE_S)
-                    except NotBegun as error:
-                        # After a failover every pooled connection may be dead, even if its socket looks open.
-                        if clock() > give_up_s or STATEMENT_MODE in str(error):
-                            raise
+                return await self._run_on_live_connection(run, give_up_s)
         except psycopg.OperationalError as error:
             if isinstance(error, PoolTimeout):
                 # The tenant is to blame if the wait for its share took most of the time, and the database works.
@@ -492,6 +486,24 @@ class Database:
             failure, message = (DatabaseBusy, BUSY) if error.sqlstate in TIMEOUTS else (Unavailable, UNUSABLE)
             for_log = TIMEOUTS.get(error.sqlstate, "the database cannot be used: see `database_failed`")
             raise failure(message, for_log=for_log) from cause
+
+    async def _run_on_live_connection[T](
+        self, run: Callable[[Connection], Coroutine[Any, Any, T]], give_up_s: float
+    ) -> T:
+        """Try connections until `run` can begin. After a failover, all may be dead although their sockets look open."""
+        clock, has_met_standby = asyncio.get_running_loop().time, False
+        while True:
+            try:
+                async with self._borrow(give_up_s - clock()) as connection:
+                    return await within_deadline(connection, run(connection), DATABASE_DEADLINE_S)
+            except NotBegun as error:
+                if clock() > give_up_s or STATEMENT_MODE in str(error):
+                    raise
+                has_met_standby = isinstance(error, NotPrimary)
+            except PoolTimeout:
+                if has_met_standby and not self.connect_failure:  # The retries have used up the time.
+                    raise NotPrimary from None
+                raise
 
     @asynccontextmanager
     async def _borrow(self, wait_s: float) -> AsyncGenerator[Session]:

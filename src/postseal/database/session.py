@@ -97,7 +97,9 @@ CONNECT_ADVICE: Final = {
     "server_login_retry": "PgBouncer cannot log in to PostgreSQL. Check that PostgreSQL is running, and see both logs",
     "bouncer config error": "See PgBouncer's log, and check its `auth_query` and `auth_user`",
     "permission denied for database": "Grant CONNECT on the database to the owner and to each role in the roles file",
-    "is a standby": "Check that `database_url` includes the primary",
+    "is a standby": (
+        "Check that `database_url` includes the primary. If this server should be the primary, promote it"
+    ),
     "default_transaction_read_only is on": "Turn that setting off, and check the server's free disk space",
     "certificate verify failed": (
         "Check this machine's clock, that the server's certificate has not expired, and that `sslrootcert` has its CA"
