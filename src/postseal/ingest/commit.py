@@ -182,17 +182,17 @@ class Committer:
 
     async def _run(self, connection: CommitConnection) -> None:
         async with aclosing(connection):
-            while group := await self._gather():
+            while submissions := await self._gather():
                 try:
-                    verdicts = await connection.run_group([entry for each in group for entry in each.entries])
+                    verdicts = await connection.run_group([entry for each in submissions for entry in each.entries])
                 except Unavailable as error:
-                    _fail(group, error)
+                    _fail(submissions, error)
                     await self._reconnect(connection)
                     continue
                 for outcome, count in Counter(v.outcome for v in verdicts if isinstance(v, Receipt)).items():
                     self._metrics.envelopes[outcome].inc(count)
                 remaining = iter(verdicts)
-                for submission in group:
+                for submission in submissions:
                     # Consume a cancelled caller's verdicts too, or the next caller would receive them.
                     own = list(islice(remaining, len(submission.entries)))
                     if not submission.verdicts.cancelled():
@@ -217,13 +217,13 @@ class Committer:
                     await self._arrived.wait()
                 if self.queued_entries < GATHER_BELOW and not self._is_stopping:
                     await asyncio.sleep(GATHER_S if self._had_several else 0)
-                if group := self._take():
-                    self._had_several = len(group) > 1
-                    return group
+                if submissions := self._take():
+                    self._had_several = len(submissions) > 1
+                    return submissions
 
     def _take(self) -> list[_Submission]:
         """Take submissions from the tenants round-robin until the group is full."""
-        group: list[_Submission] = []
+        submissions: list[_Submission] = []
         size, now_s = 0, time.monotonic()
         while self._queues and size < GROUP_ENTRIES:
             tenant, queue = self._queues.popitem(last=False)
@@ -236,11 +236,11 @@ class Committer:
                 _fail([submission], Unavailable("the request waited too long in the commit queue: retry it"))
                 continue
             size += submission.size
-            group.append(submission)
-        if group:
-            self._metrics.group_entries.observe(sum(len(submission.entries) for submission in group))
-            self._metrics.group_wait.observe(now_s - min(submission.submitted_s for submission in group))
-        return group
+            submissions.append(submission)
+        if submissions:
+            self._metrics.group_entries.observe(sum(len(submission.entries) for submission in submissions))
+            self._metrics.group_wait.observe(now_s - min(submission.submitted_s for submission in submissions))
+        return submissions
 
 
 def _fill_in(verdicts: list[Verdict | None], entries: Sequence[Entry], cause: Unavailable) -> list[Verdict]:
@@ -250,8 +250,8 @@ def _fill_in(verdicts: list[Verdict | None], entries: Sequence[Entry], cause: Un
     ]
 
 
-def _fail(group: list[_Submission], error: Unavailable) -> None:
-    for submission in group:
+def _fail(submissions: list[_Submission], error: Unavailable) -> None:
+    for submission in submissions:
         if not submission.verdicts.cancelled():
             submission.verdicts.set_exception(error)
 

@@ -91,8 +91,8 @@ class LockedStream(Struct, frozen=True, gc=False):
     retention_s: int
 
 
-class Group(Struct, frozen=True):
-    """The rows that a group has read under its stream locks, and the rows that it will write."""
+class Group(Struct):
+    """The rows that a group has read under its stream locks, and the rows that it collects for the commit."""
 
     streams: dict[StreamKey, LockedStream] = {}
     keys: dict[tuple[str, str], KeyState] = {}  # by tenant and keyid; a missing key was removed
