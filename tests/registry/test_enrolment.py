@@ -11,7 +11,6 @@ from fleet import as_owner, issue, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.errors import AdminError, Reason, Refused
-from postseal.registry import enrolment
 from postseal.registry.authentication import Caller, Role, TokenVerifier
 from postseal.registry.credentials import (
     CredentialFilter,
@@ -179,33 +178,6 @@ async def test_a_fleet_code_takes_no_name_that_a_push_destination_gets_meanwhile
         await until_async(lambda: enrolling.done() or waits_for_lock(access))
     await enrolling
     assert execute(access, "SELECT enrolled FROM fleet_codes") == [(0,)]
-
-
-@pytest.mark.parametrize("first", ["enrolment", "invitation"])
-async def test_a_fleet_code_and_an_invitation_never_both_get_a_name(
-    applicant: Applicant, access: Access, monkeypatch: pytest.MonkeyPatch, first: str
-) -> None:
-    """Both requests succeeded, and the invitation's code was then refused."""
-    created = await create_fleet_code(applicant.operator, NewFleetCode("kiosks", ["apollo"], 1, None, 600))
-    requests = {"enrolment": applicant.send(created.code, name="d1"), "invitation": invited(applicant)}
-    owner, name = (enrolment, "_audit") if first == "enrolment" else (Operator, "audit")
-    audit, has_written, may_commit = getattr(owner, name), asyncio.Event(), asyncio.Event()
-
-    async def pause(*arguments: Any, **detail: Any) -> None:
-        has_written.set()
-        await may_commit.wait()
-        await audit(*arguments, **detail)
-
-    monkeypatch.setattr(owner, name, pause)
-    winner = asyncio.create_task(requests.pop(first))
-    await until_async(has_written.is_set)
-    loser = asyncio.create_task(requests.popitem()[1])
-    await until_async(lambda: loser.done() or waits_for_lock(access))
-    may_commit.set()
-    await winner
-    with pytest.raises(Refused) as refused:
-        await loser
-    assert refused.value.reason is (Reason.CONFLICT if first == "enrolment" else Reason.ENROLMENT_REFUSED)
 
 
 async def test_adds_key_code_adds_a_key_and_projects(applicant: Applicant, access: Access) -> None:

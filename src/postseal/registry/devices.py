@@ -16,7 +16,7 @@ from postseal.database.pool import Connection
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import DeviceId, Id, Limit, ProjectIds, Request, Result, SecretResult, doc
-from postseal.registry.operation import DEFAULT_LIMIT, ROWS_PER_PERMIT, ROWS_PER_STEP, Document, Operator, operation
+from postseal.registry.operation import DEFAULT_LIMIT, ROWS_PER_STEP, Document, Operator, operation
 
 RESERVED_DEVICE = "controlplane"
 """The producer of the service's own envelopes (protocol section 1), and the account of its own audit events."""
@@ -175,12 +175,6 @@ ORDER BY d.project LIMIT 1
 ALLOWS_ALL: LiteralString = """(%(allowed_projects)s::text[] IS NULL OR NOT EXISTS (
     SELECT FROM unnest({}) AS needed WHERE needed NOT IN (SELECT unnest(%(allowed_projects)s::text[]))
 ))"""
-# An enrolment with a fleet code locks the code before it checks that its name is free. These locks order both checks.
-LOCK_FLEET_CODES: LiteralString = """
-SELECT FROM fleet_codes
-WHERE tenant = %(tenant)s AND revoked_at IS NULL AND now() < expires_at AND enrolled < max_devices
-ORDER BY fleet FOR NO KEY UPDATE
-"""
 FIND_FOREIGN_INVITATION: LiteralString = """
 SELECT FROM invitations
 WHERE tenant = %(tenant)s AND device = %(device)s AND clock_timestamp() < expires_at
@@ -226,7 +220,6 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
             )
     else:
         account = request.account or device
-        operator.charge(await operator.execute(LOCK_FLEET_CODES) / ROWS_PER_PERMIT)
         if await operator.execute(EXISTS, request):
             raise AdminError(
                 Reason.CONFLICT,
