@@ -55,6 +55,17 @@ def test_a_stderr_that_nobody_reads_does_not_stop_a_background_thread(monkeypatc
         assert pipe.read(10) == b"line line "
 
 
+def test_a_filter_can_redact_the_lines_of_a_background_thread(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    monkeypatch.setattr(condition_log, "propagate", False)
+    redacted = logging.makeLogRecord({"msg": "redacted", "levelno": logging.WARNING})
+    monkeypatch.setattr(condition_log, "filters", [lambda _record: redacted])
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(condition_log.warning, "secret").result()
+    assert capsys.readouterr().err == "redacted\n"
+
+
 @pytest.mark.parametrize("log", [condition_log, transport.log], ids=lambda log: log.name)
 def test_errors_of_filters_and_handlers_go_to_stderr(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], log: logging.Logger

@@ -1,13 +1,13 @@
 """The clients' loggers. An application's log handlers and filters may raise, block, or call `send`."""
 
 import logging
+import re
 import select
 import sys
 import threading
 from collections.abc import Collection, Generator
 from contextlib import suppress
 from functools import partial
-from itertools import batched
 from typing import Final
 
 from postseal.device.system import forward_exit, is_interruption, thread_state
@@ -17,7 +17,7 @@ MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper recor
 BUSY_HANDLER_S: Final = 0.1
 STUCK_HANDLER_S: Final = 5.0
 MAX_SHOWN_PROJECTS: Final = 10
-PIECE_CHARACTERS: Final = 1_000  # A writable pipe has room for 4 KiB.
+PIECES: Final = re.compile(r".{0,999}\n|.{1000}")  # Whole lines, unless they may exceed a writable pipe's 4 KiB.
 
 
 def name_projects(projects: Collection[str]) -> str:
@@ -57,10 +57,8 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
             if record.exc_info and (logged := record.exc_info[1]) is not None:
                 hide_locals(logged)
                 record.exc_info = (type(logged), logged, logged.__traceback__)
-            if logger.hasHandlers() or threading.current_thread() is threading.main_thread():
+            if threading.current_thread() is threading.main_thread() or not _print_unless_blocked(logger, record):
                 _call_handlers(logger, record)
-            elif logger.filter(record):
-                _print_unless_blocked(record)
         except BaseException as error:
             if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
                 raise  # A signal handler may be ending the program.
@@ -88,16 +86,25 @@ def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
                 handler.handle(record)
 
 
-def _print_unless_blocked(record: logging.LogRecord) -> None:
-    """Replace `logging.lastResort`. An application that configures no logging may have a stderr that nobody reads."""
-    if not (sys.stderr and (handler := logging.lastResort) and record.levelno >= handler.level):
-        return
-    for piece in batched(f"{handler.format(record)}\n", PIECE_CHARACTERS, strict=False):
+def _print_unless_blocked(logger: logging.Logger, record: logging.LogRecord) -> bool:
+    """Replace Python's default output, because its stderr may be a pipe that nobody reads.
+
+    Returns False, and prints nothing, if the application has a handler for the record.
+    """
+    handler = logging.lastResort
+    if logger.hasHandlers() or not (handler and sys.stderr and getattr(handler, "stream", None) is sys.stderr):
+        return False
+    for filterer in (logger, handler):
+        if not (result := filterer.filter(record)) or record.levelno < handler.level:
+            return True
+        record = result if isinstance(result, logging.LogRecord) else record  # A filter may redact a copy.
+    for piece in PIECES.findall(f"{handler.format(record)}\n"):
         with suppress(OSError, ValueError, TypeError):  # Not every stream can be polled.
             if not select.select([], [sys.stderr], [], BUSY_HANDLER_S)[1]:
-                return
-        sys.stderr.write("".join(piece))
+                break
+        sys.stderr.write(piece)
         sys.stderr.flush()
+    return True
 
 
 def _stays_locked(handler: logging.Handler, timeout_s: float) -> bool:

@@ -165,9 +165,8 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
     timer.daemon = True
     try:
         timer.start()
-    except (
-        KeyError
-    ) as error:  # `Thread.start` fails in its own cleanup if a signal handler raises as the thread begins.
+    except KeyError as error:
+        # `Thread.start` fails in its own cleanup if a signal handler raises as the thread begins.
         raise error.__context__ or error from None
     except RuntimeError as error:
         advice = f"{RETRIES} end threads in this process, or raise its limit: `ulimit -u` or TasksMax."
