@@ -355,7 +355,7 @@ def _refuse_if_lost(position: int, check: str, head: int, ranges: list[_Range]) 
     advice = (
         "Check that the position comes from this project's feed. After a restore or a failover of the database, "
         "restart the reader. Without a subscription, read again from position 0, or from a position that you "
-        "reached before the lost changes. Clear the stored `check`, and skip the eventIds that you know."
+        "reached before the lost changes. Clear the stored `check`, and skip each known pair of device and eventId."
     )
     if position > head:
         raise Refused(Reason.POSITION_LOST, f"The feed ends at position {head}, before {position}. {advice}")

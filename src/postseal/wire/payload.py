@@ -403,7 +403,7 @@ def _members(payload: bytes) -> dict[str, Any]:
         return _CLAIMS.decode(payload)
     except ValueError, RecursionError:
         # No chained cause, here and below: msgspec's messages may quote the payload.
-        raise Refused(Reason.ENVELOPE_MALFORMED, "the payload is not a JSON object") from None
+        raise Refused(Reason.ENVELOPE_MALFORMED, "the payload is not a JSON object with valid Unicode") from None
 
 
 def _open(payload: bytes, kinds: Kinds, *, has_canonical_data: bool = False) -> Payload | CustomPayload:
