@@ -22,7 +22,14 @@ from postseal.registry.credentials import (
     revoke_credential,
     revoke_credentials,
 )
-from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
+from postseal.registry.devices import (
+    DeviceName,
+    InvitationQuery,
+    NewInvitation,
+    invite_device,
+    list_invitations,
+    withdraw_invitations,
+)
 from postseal.registry.enrolment import INSERT_STREAMS, Enrolled, add_key, enrol, find_tenant, recover_credential
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.registry.keys import KeysQuery, list_keys
@@ -446,6 +453,44 @@ async def test_code_adds_no_key_after_the_device_gains_a_project(applicant: Appl
     await applicant.send(await invited(applicant, "gemini", adds_key=True))
     await applicant.with_new_key().assert_refused(earlier)
     assert (await applicant.with_new_key().send(await invited(applicant, adds_key=True))).projects == ["apollo"]
+
+
+async def test_an_enrolment_withdraws_only_the_older_unused_codes_of_its_device(applicant: Applicant) -> None:
+    """A delayed request with an older code restored that code's projects, and retired the working key."""
+    await applicant.send(await invited(applicant, "apollo", "gemini"))
+    await invited(replace(applicant, device="d2"))
+    older, code, newer = [await invited(applicant, name, adds_key=True) for name in ("apollo", "gemini", "gemini")]
+    await applicant.send(code)
+    await applicant.with_new_key().assert_refused(older)
+    listed = (await list_invitations(applicant.operator, InvitationQuery())).items
+    assert [(each.device, each.projects) for each in listed] == [("d1", ["gemini"]), ("d2", ["apollo"])]
+    await applicant.with_new_key().send(newer)
+    await applicant.send(code)  # A used code can still be repeated.
+
+
+async def test_an_older_code_is_refused_if_it_arrives_during_an_enrolment(applicant: Applicant, access: Access) -> None:
+    await applicant.send(await invited(applicant, "apollo", "gemini"))
+    older, code = [await invited(applicant, name, adds_key=True) for name in ("apollo", "gemini")]
+    waiting = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    async with Database(access.of(Part.ADMIN), prepare=True, size=2) as other_process:
+        with as_owner(access) as owner, owner.transaction():
+            owner.execute("SELECT FROM devices FOR UPDATE")
+            enrolling = asyncio.create_task(applicant.send(code))
+            await until_async(lambda: waits_for_lock(access))
+            late = asyncio.create_task(Applicant(local_operator(other_process), access).send(older))
+            await until_async(lambda: len(execute(access, waiting)) == 2)
+        await enrolling
+        with pytest.raises(Refused):
+            await late
+
+
+async def test_an_enrolment_does_not_wait_for_a_code_that_is_being_withdrawn(applicant: Applicant) -> None:
+    """The withdrawal may wait for the enrolment's own code, which would be a deadlock."""
+    await applicant.send(await invited(applicant))
+    await invited(applicant, adds_key=True)
+    with as_owner(applicant.access) as owner, owner.transaction():
+        owner.execute("UPDATE invitations SET expires_at = 'epoch' WHERE keyid IS NULL")
+        await applicant.send(await invited(applicant, adds_key=True))
 
 
 async def test_a_withdrawn_code_is_refused(applicant: Applicant, operator: Operator) -> None:

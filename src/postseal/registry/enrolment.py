@@ -65,11 +65,26 @@ CROSS JOIN LATERAL (
 ) AS code
 WHERE clock_timestamp() < expires_at
 """
+# An enrolment that waits for an existing device must not hold its invitation, or `WITHDRAW_OLDER` would skip that.
+LOCK_INVITED_DEVICE: LiteralString = """
+SELECT FROM devices WHERE (tenant, device) = (SELECT tenant, device FROM invitations WHERE code_hash = %s AND adds_key)
+FOR NO KEY UPDATE
+"""
 LOCK_INVITATION: LiteralString = """
 SELECT tenant, device, account, projects, adds_key, reach, keyid, proof_hash, credential_id
 FROM invitations
 WHERE code_hash = %s AND clock_timestamp() < expires_at
 FOR NO KEY UPDATE
+"""
+# Locked rows are skipped, because a withdrawal that holds one may be waiting for the enrolment's own invitation.
+WITHDRAW_OLDER: LiteralString = """
+UPDATE invitations SET expires_at = 'epoch'
+WHERE code_hash = ANY (ARRAY(
+    SELECT older.code_hash FROM invitations own JOIN invitations older USING (tenant, device)
+    WHERE own.code_hash = %s AND older.created_at < own.created_at
+      AND older.keyid IS NULL AND clock_timestamp() < older.expires_at
+    FOR NO KEY UPDATE OF older SKIP LOCKED
+))
 """
 SPEND_INVITATION: LiteralString = """
 UPDATE invitations SET keyid = %s, proof_hash = %s, credential_id = %s WHERE code_hash = %s
@@ -167,6 +182,8 @@ async def enrol(
         invitation_hash, is_fleet = hash_of_code, code.startswith(FLEET_CODE_PREFIX)
         if name and is_fleet:
             invitation_hash = await fleet_codes.invite(connection, hash_of_code, name) or _refuse()
+        else:
+            await connection.execute(LOCK_INVITED_DEVICE, [invitation_hash])
         row = await (await connection.execute(LOCK_INVITATION, [invitation_hash])).fetchone()
         if row is None:
             _refuse()
@@ -178,6 +195,8 @@ async def enrol(
         else:
             on_register(projects)
             await _register(connection, invitation, public_key, overlap_s)
+            if invitation.adds_key:  # A delayed request with an older code would undo this enrolment.
+                await connection.execute(WITHDRAW_OLDER, [invitation_hash])
             created = await connection.execute(INSERT_DESTINATIONS, (tenant, sorted({*projects}), device, max_pending))
             if is_fleet and created.rowcount < len(projects):
                 _refuse()  # A push destination has taken the name since `fleet_codes.invite` found it free.
