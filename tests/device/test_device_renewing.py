@@ -261,6 +261,21 @@ def test_a_next_credential_that_was_revoked_is_replaced(plane: Plane, device: De
     assert read_identity(device._store).credential != before
 
 
+@pytest.mark.parametrize("cause", ["other projects", "revoked key"])
+def test_a_renewal_that_no_retry_can_fix_asks_for_a_new_code(plane: Plane, tmp_path: Path, opened: Opened, cause: str):
+    plane = plane.with_tenant("apollo", "gemini")
+    plane.enrol(tmp_path / "home", "sensor")
+    device = opened(tmp_path / "home")
+    if cause == "other projects":
+        plane.enrol(tmp_path / "other", "sensor", "gemini", adds_key=True)
+    else:
+        plane.revoke_key(device.status().identity.keyid)
+    make_due(device)
+    device._workers.renewer.renew_if_due(threading.Event())
+    [condition] = [each for each in device.status().conditions if each.subject == "renewal of the credential"]
+    assert condition.advice.startswith("Ask an operator for a code")
+
+
 def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: pytest.MonkeyPatch):
     """The key of an unfinished rotation is no longer readable."""
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)

@@ -512,6 +512,9 @@ class Renewer:
             raise
         if response.reason == Reason.CONFLICT:
             _discard_credential(self._store, token)
+        is_key_ended = response.reason in (Reason.KEY_REVOKED, Reason.KEY_RETIRED) and not identity.rotating
+        if is_key_ended or response.reason == Reason.ENROLMENT_REFUSED:  # No retry can succeed.
+            raise NotEnrolled(f"the service refused the request: {response.reason}", NEW_CODE, code="refused")
         _adopt_credential(self._store, token, response, identity.contact_ms)
 
     def _finish_rotation(self, identity: Identity) -> None:
