@@ -102,6 +102,13 @@ def test_a_refused_code_changes_nothing(plane: Plane, home: Path, device: Device
     assert read_identity(device._store).credential == before.credential
 
 
+def test_the_refusal_of_a_used_code_says_that_the_home_is_enrolled(plane: Plane, tmp_path: Path):
+    """`init` may be killed after the enrolment, and then be run again."""
+    enrol_with(plane, tmp_path, code := plane.invite("sensor"))
+    with pytest.raises(NotEnrolled, match=r"already enrolled as sensor.*nothing more is needed"):
+        enrol_with(plane, tmp_path, code)
+
+
 def test_url_of_the_console_is_reported(home: Path):
     console = recording([], answer("405 X", problem("method_not_allowed")))
     with listening(console) as port, pytest.raises(DeviceError, match="not the console's"):

@@ -639,11 +639,17 @@ def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is
     if not ID.fullmatch(device):
         return CodeRefused("the device's name is invalid", f"Use {PATTERNS[ID.pattern]}.")
     if not code.startswith(FLEET_CODE_PREFIX):
-        return CodeRefused(
-            f"the code is not for {device} of {tenant}, or is wrong, expired, already used or tried too often",
+        problem = f"the code is not for {device} of {tenant}, or is wrong, expired, already used or tried too often"
+        advice = (
             "Check the tenant and the name first, then ask an operator for a new code. If that fails too, the device"
-            f" may be retired, or have too many keys: ask the operator to revoke old ones. {NEW_NAME}",
+            f" may be retired, or have too many keys: ask the operator to revoke old ones. {NEW_NAME}"
         )
+        if is_own_name:  # An earlier run may have been killed after its enrolment.
+            advice = (
+                f"This home is already enrolled as {device}. If an earlier run used this code and"
+                f" `postseal device status` shows no problem, nothing more is needed. Otherwise: {advice}"
+            )
+        return CodeRefused(problem, advice)
     invite = f"ask an operator to run `postseal device invite {tenant} {device} --project PROJECT --add-key`"
     if is_own_name:
         return CodeRefused(
