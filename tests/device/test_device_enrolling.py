@@ -243,6 +243,13 @@ def test_a_failed_rotation_after_an_enrolment_keeps_the_newest_key(
     assert (codes(device), device.status().identity.earlier_keyids) == (["unreachable"], [newest, first])
 
 
+def test_an_unfinished_rename_asks_for_the_same_arguments(plane: Plane, home: Path, device: Device):
+    """With only the code, `init` uses the old name, and the service refuses the code."""
+    enrol_and_lose(plane, home, plane.invite("second"), "second")
+    [condition] = device.status().conditions
+    assert "with the same tenant, name, URL and code" in condition.advice
+
+
 def test_a_refusal_leaves_no_unfinished_enrolment_and_forgets_no_key(plane: Plane, home: Path, device: Device):
     enrol_and_lose(plane, home, code := plane.invite("second"), "second")
     with pytest.raises(NotEnrolled):

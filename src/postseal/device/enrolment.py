@@ -434,7 +434,7 @@ def _naming_needed_room(home: Home, store: Store) -> Generator[None]:
         yield
     except OutboxFull as error:
         problem = f"the pending events cannot be signed under the new name: {error.problem}"
-        advice = f"{advise_on_copy(pages * PAGE)} Then run `postseal device init` again with the same code."
+        advice = f"{advise_on_copy(pages * PAGE)} Then run `postseal device init` again with the same arguments."
         store.disconnect_if_idle()  # Closing deletes the WAL, which frees the space to store the condition.
         home.conditions.report("renaming", "no_room_to_rename", problem, advice)
         raise OutboxFull(problem, advice, code=error.code) from None

@@ -263,7 +263,8 @@ def _status(
         if os.path.exists(home.enrolling):  # noqa: PTH110 - an I/O error must not end the status
             text = "an enrolment did not finish, so the device may lose its access within a week"
             advice = (
-                "Run `postseal device init` again, with the same code or one from `postseal device invite --add-key`."
+                "Run `postseal device init` again with the same tenant, name, URL and code."
+                " If the code is refused, use one from `postseal device invite --add-key`."
                 " Add --restored if the tenant was created again after a restore."
                 f" If the service refused every attempt, you can delete {home.enrolling} instead."
             )
