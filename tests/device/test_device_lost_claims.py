@@ -633,6 +633,37 @@ def test_a_long_poll_that_outlasts_its_wait_on_the_device_takes_no_command(
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
 
 
+@pytest.mark.parametrize("change", ["rotation", "enrolment"])
+def test_an_abandoned_long_poll_takes_no_command_after_a_change_of_the_key(
+    plane: Plane, home: Path, device: Device, change: str
+):
+    """Regression: the claims with the new key did not supersede the poll, so its command waited for a whole lease."""
+    polls = list[bytes]()
+
+    def keep_open(request: bytes) -> bytes | None:
+        if polls or b'"wait":30' not in request:
+            return None
+        polls.append(request)
+        upstream.sendall(request)
+        until(lambda: plane.query("SELECT 1 FROM claim_numbers WHERE tenant = %s") != [])
+        if change == "rotation":
+            device.rotate_key()
+        else:
+            plane.enrol(home, "sensor", *PROJECTS, adds_key=True)
+        return b""
+
+    with (
+        socket.create_connection(("127.0.0.1", urlsplit(plane.url).port), WAIT_LIMIT_S) as upstream,
+        listening(between(plane.url, keep_open)) as port,
+    ):
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.receive(print, wait_s=30)
+        plane.deliver("sensor")
+        assert b"claim_repeated" in read_request(upstream)
+        assert device.receive(print).handled == 1
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+
+
 def test_a_proxy_that_repeats_every_request_causes_no_rapid_polling(plane: Plane, device: Device):
     sent = list[bytes]()
 

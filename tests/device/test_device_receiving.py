@@ -524,11 +524,23 @@ def test_a_new_key_helps_when_the_claim_numbers_are_used_up(plane: Plane, device
     assert device.receive(print).handled == 1
 
 
+def test_the_claims_of_an_earlier_key_use_up_only_one_number_of_the_current_key(plane: Plane, device: Device):
+    """A thief or replaced hardware must not lock the device out."""
+    http, earlier = device._workers.down, device._workers.session.signing_seed()
+    device.rotate_key()
+    assert not http.post("/v1/deliveries/claim", {"number": 1}).problem
+    for number in (2**53 - 2, 2**53 - 1):
+        assert not http.post("/v1/deliveries/claim", {"number": number}, seed=earlier).problem
+    assert not http.post("/v1/deliveries/claim", {"number": 3}).problem
+
+
 def test_a_stored_claim_number_beyond_the_protocol_does_not_blame_a_proxy(plane: Plane, device: Device):
     device.receive(print)
     plane.query("UPDATE claim_numbers SET number = 9223372036854775807 WHERE tenant = %s")
     with pytest.raises(NotEnrolled, match="rotate-key"):
         device.receive(print)
+    device.rotate_key()
+    assert device.receive(print).claimed == 0
 
 
 def test_a_disk_that_fills_in_the_handler_repeats_nothing(

@@ -53,9 +53,17 @@ CROSS JOIN LATERAL (
 WHERE d.mode = 'pull'
 ORDER BY d.project
 """
+# Returns whether this is the key's first claim: only an inserted row has no `xmax`.
 ADVANCE_NUMBER: LiteralString = """
 INSERT INTO claim_numbers AS c (tenant, device, keyid, number) VALUES (%(tenant)s, %(device)s, %(keyid)s, %(number)s)
 ON CONFLICT (tenant, device, keyid) DO UPDATE SET number = excluded.number WHERE c.number < excluded.number
+RETURNING xmax = 0
+"""
+# A gateway may keep a claim open after the device has changed its key. Each new key takes only one number from the
+# other keys, so a thief with one key cannot lock out the device.
+SUPERSEDE_OTHER_KEYS: LiteralString = """
+UPDATE claim_numbers SET number = number + 1
+WHERE tenant = %(tenant)s AND device = %(device)s AND keyid <> %(keyid)s AND number < %(max_number)s
 """
 HIGHEST_NUMBER: LiteralString = """
 SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device)s AND keyid = %(keyid)s
@@ -232,9 +240,12 @@ class PullQueue:
         parameters = asdict(number)
 
         async def advance(connection: Connection) -> None:
-            if not (await connection.execute(ADVANCE_NUMBER, parameters)).rowcount:
+            if not (row := await (await connection.execute(ADVANCE_NUMBER, parameters)).fetchone()):
                 [[highest]] = await (await connection.execute(HIGHEST_NUMBER, parameters)).fetchall()
                 raise ClaimRepeated(min(highest, MAX_INTEGER))  # A device cannot read a higher number.
+            [is_first] = row
+            if is_first:
+                await connection.execute(SUPERSEDE_OTHER_KEYS, parameters | {"max_number": MAX_INTEGER})
 
         await self._database.transact(advance, tenant=number.tenant)
 
