@@ -461,11 +461,21 @@ async def test_an_enrolment_withdraws_only_the_older_unused_codes_of_its_device(
     await invited(replace(applicant, device="d2"))
     older, code, newer = [await invited(applicant, name, adds_key=True) for name in ("apollo", "gemini", "gemini")]
     await applicant.send(code)
+    withdrawn = "SELECT detail::jsonb -> 'withdrawnCodes' FROM audit_events WHERE action = 'device.enrol' ORDER BY id"
+    assert execute(applicant.access, withdrawn) == [(0,), (1,)]
     await applicant.with_new_key().assert_refused(older)
     listed = (await list_invitations(applicant.operator, InvitationQuery())).items
     assert [(each.device, each.projects) for each in listed] == [("d1", ["gemini"]), ("d2", ["apollo"])]
     await applicant.with_new_key().send(newer)
     await applicant.send(code)  # A used code can still be repeated.
+
+
+async def test_an_enrolment_keeps_an_older_code_for_another_project(applicant: Applicant) -> None:
+    """An operator of apollo alone must not end an invitation to gemini."""
+    await applicant.send(await invited(applicant, "apollo"))
+    wider = await invited(applicant, "apollo", "gemini", adds_key=True)
+    await applicant.send(await invited(applicant, "apollo", adds_key=True))
+    assert (await applicant.with_new_key().send(wider)).projects == ["apollo", "gemini"]
 
 
 async def test_an_older_code_is_refused_if_it_arrives_during_an_enrolment(applicant: Applicant, access: Access) -> None:

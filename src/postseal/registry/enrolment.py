@@ -76,12 +76,14 @@ FROM invitations
 WHERE code_hash = %s AND clock_timestamp() < expires_at
 FOR NO KEY UPDATE
 """
+# A code with a wider reach stays, because the operator who created the enrolment's code may lack one of its projects.
 # Locked rows are skipped, because a withdrawal that holds one may be waiting for the enrolment's own invitation.
+# The statement is not prepared, because a plan for a small table would keep scanning it.
 WITHDRAW_OLDER: LiteralString = """
 UPDATE invitations SET expires_at = 'epoch'
 WHERE code_hash = ANY (ARRAY(
     SELECT older.code_hash FROM invitations own JOIN invitations older USING (tenant, device)
-    WHERE own.code_hash = %s AND older.created_at < own.created_at
+    WHERE own.code_hash = %s AND older.created_at < own.created_at AND older.reach <@ own.reach
       AND older.keyid IS NULL AND clock_timestamp() < older.expires_at
     FOR NO KEY UPDATE OF older SKIP LOCKED
 ))
@@ -189,14 +191,14 @@ async def enrol(
             _refuse()
         invitation = Invitation(*row)
         device, projects = invitation.device, invitation.projects
-        is_repeat = invitation.keyid is not None
+        is_repeat, withdrawn = invitation.keyid is not None, 0
         if is_repeat:
             await _check_repeat(connection, invitation, keyid, proof_hash)
         else:
             on_register(projects)
             await _register(connection, invitation, public_key, overlap_s)
             if invitation.adds_key:  # A delayed request with an older code would undo this enrolment.
-                await connection.execute(WITHDRAW_OLDER, [invitation_hash])
+                withdrawn = (await connection.execute(WITHDRAW_OLDER, [invitation_hash], prepare=False)).rowcount
             created = await connection.execute(INSERT_DESTINATIONS, (tenant, sorted({*projects}), device, max_pending))
             if is_fleet and created.rowcount < len(projects):
                 _refuse()  # A push destination has taken the name since `fleet_codes.invite` found it free.
@@ -208,7 +210,12 @@ async def enrol(
         caller = Caller(tenant, invitation.account, device, Role.DEVICE, new_id, frozenset(projects))
         expires_at = await credentials.insert(connection, caller, token.secret_hash, credential_lifetime_s, earlier)
         await connection.execute(SPEND_INVITATION, (keyid, proof_hash, new_id, invitation_hash))
-        detail = {"credentialId": new_id, "addsKey": invitation.adds_key, "again": is_repeat}
+        detail = {
+            "credentialId": new_id,
+            "addsKey": invitation.adds_key,
+            "again": is_repeat,
+            "withdrawnCodes": withdrawn,
+        }
         await _audit(connection, caller, "device.enrol", keyid=keyid, projects=projects, **detail)
         [created_at_us] = await (await connection.execute(TENANT_CREATED_AT_US, [tenant])).fetchone() or _refuse()
         return Enrolled(tenant, created_at_us, device, projects, keyid, token.reveal(), expires_at)
