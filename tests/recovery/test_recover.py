@@ -15,6 +15,7 @@ from outgoing import delivery_request
 from postseal.database.access import Access, Reaper
 from postseal.database.pool import Database, Part, connect
 from postseal.delivery.enqueue import Enqueued, Outbox
+from postseal.delivery.failover import SKIP_LOST
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
 from postseal.delivery.schedule import START, find_due
 from postseal.delivery.sweep import composed_sweep
@@ -187,6 +188,22 @@ def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out
     report = asyncio.run(verify(copy))
     assert (report.violations, report.went_back) == ([], recovered(copy).went_back)
     assert report.went_back is not None
+
+
+def test_two_restores_of_one_backup_skip_to_different_sequences(copy: Access):
+    """Regression: soon after an earlier skip, both added the same number. Receivers refused the second delivery."""
+    with as_owner(copy) as owner:
+        recent = (
+            "UPDATE destinations SET highest = extract(epoch FROM now()) * 1000 + 86400000 RETURNING tenant, stream"
+        )
+        tenant, stream = owner.execute(recent).fetchone()
+
+        def skip() -> int:
+            with owner.transaction(force_rollback=True):
+                return owner.execute(SKIP_LOST, {"tenant": tenant, "streams": [stream], "timeline": 0}).fetchone()[1]
+
+        first = skip()
+        until(lambda: skip() != first)
 
 
 def test_reports_show_a_restore_that_is_not_recorded_yet(copy: Access):

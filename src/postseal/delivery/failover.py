@@ -153,12 +153,14 @@ async def find_rollback(connection: Connection) -> datetime | None:
     return latest
 
 
-# Unix time in milliseconds exceeds any sequence assigned earlier, so the backup's age does not matter.
+# Unix time in milliseconds exceeds any sequence assigned earlier, so the backup's age does not matter. After a recent
+# skip, `highest` is close to that time. The clock then varies the step, so that two restores of one backup differ.
 SKIP_LOST: LiteralString = """
 WITH behind AS MATERIALIZED (
     SELECT tenant, stream, project, destination, highest,
-           greatest(highest + 1000000, floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint) AS through
-    FROM (SELECT DISTINCT unnest(%(streams)s::bigint[])) AS w (wanted)
+           greatest(highest + 1000000 + mod(now_ms, 1000000), now_ms) AS through
+    FROM (SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint) AS clock (now_ms)
+    CROSS JOIN (SELECT DISTINCT unnest(%(streams)s::bigint[])) AS w (wanted)
     CROSS JOIN LATERAL (
         SELECT * FROM destinations WHERE tenant = %(tenant)s AND stream BETWEEN w.wanted AND w.wanted
         ORDER BY stream LIMIT 1
