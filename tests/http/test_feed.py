@@ -333,6 +333,13 @@ def test_a_read_returns_no_event_of_a_stream_that_takes_an_id_after_a_failover(
     assert project.get("events").status == 503
 
 
+def test_a_conflict_suggests_the_old_cursor_only_if_no_wanted_event_was_skipped(project: Project):
+    project.call(kind="heartbeat", device="a")
+    assert "start after position 0" in project.call(kind="heartbeat", device="a", partitions=2).document["detail"]
+    for other_filter in ({"kind": "task-status", "device": "a"}, {"kind": "heartbeat"}):
+        assert "read from the start" in project.call(**other_filter).document["detail"]
+
+
 def test_a_claim_or_a_seek_fences_the_reader_of_a_partition(project: Project):
     project.send(project.a, 1, 2)
     project.call(partitions=2)

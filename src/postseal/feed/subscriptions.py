@@ -149,6 +149,9 @@ async def ensure(
             f"the subscription has other settings (partitions: {found.partitions}, device: {device}, kind: {kind})"
         )
         advice = f"use these, or choose another name and start after position {min(found.positions)}"
+        if found.device not in (None, settings.device) or found.kind not in (None, settings.kind):
+            # The cursor has passed events that only the new filter selects.
+            advice = "use these, or choose another name and read from the start, because the old filter skipped events"
         raise Refused(Reason.CONFLICT, f"{problem}: {advice}")
     return found, is_new
 
