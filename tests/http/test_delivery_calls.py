@@ -357,6 +357,13 @@ def test_status_explains_why_a_delivery_is_unsent(
     assert shown["why"] is None or shown["why"]["sentence"].endswith(".")
 
 
+def test_a_command_that_was_claimed_waits_to_be_pulled_again(publisher: Publisher) -> None:
+    other = publisher.also("other", mode="pull")
+    identity = publisher.send(delivery("other")).document["delivery"]
+    other.queued(1, "stage = 'retry', attempt = 1, due_at = now() - interval '1 second'")
+    assert publisher.shown(identity)["why"]["sentence"].startswith("Waiting for the device to pull it again.")
+
+
 def test_status_settles_an_expired_delivery(publisher: Publisher) -> None:
     identity = publisher.send().document["delivery"]
     with as_owner(publisher.site.access) as owner:

@@ -408,7 +408,8 @@ def _explain(tenant: str, delivery: DeliveryDetails) -> Why | None:
     if delivery.mode == "push":
         sentence = "Waiting for a worker, or for the receiver to answer earlier deliveries."
         return _explain_delay(tenant, delivery) or Why(Wait.WAITS_FOR_WORKER, sentence)
-    why = _explain_delay(tenant, delivery) or Why(Wait.WAITS_FOR_DEVICE, "Waiting for the device to pull it.")
+    sentence = f"Waiting for the device to pull it{' again' if delivery.attempt else ''}."
+    why = _explain_delay(tenant, delivery) or Why(Wait.WAITS_FOR_DEVICE, sentence)
     if _is_counted(delivery) and (advice := ADVICE.get(delivery.code or "")):
         why.sentence += f" {advice.capitalize()}."
     if delivery.attempt > 0:
