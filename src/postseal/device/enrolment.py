@@ -69,6 +69,7 @@ from postseal.wire.keyset import KeysetRefused
 from postseal.wire.payload import ID
 from postseal.wire.proofs import FLEET_CODE_PREFIX
 
+MAY_NEED_CODE = "If the code is then refused, ask for one from `postseal device invite --add-key`."
 RATE_LIMIT_WAIT_S = 300.0
 OUTAGE_WAIT_S = 300.0  # A failed first connection is not repeated, because the URL may be wrong.
 CHECK_WAIT_S = 10.0  # The longest wait for a request that only checks an enrolled home. A boot may wait for it.
@@ -388,7 +389,8 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
     problem = "cannot check that the previous device's events have reached its service"
     advice = (
         "To go on without this check, add --skip-sync. It deletes the copies of acknowledged events,"
-        " and a pending event may arrive under both names. To keep the copies, choose another home."
+        " and a pending event may arrive under both names."
+        f" To keep the copies, choose another home. {MAY_NEED_CODE}"
     )
     outbox = Outbox(store, keys)
     with closing(Syncer(home, store, keys, outbox, connect)) as syncer, closing(connect()) as http:
@@ -449,7 +451,7 @@ def _require_empty_outbox(database: sqlite3.Connection) -> None:
         advice = (
             "Stop the application, and sync. Rejected events stay, and so do the events of a project that the device"
             " has left: delete them with `postseal device outbox drop`. Then repeat this command with the same code."
-            " Or choose another home."
+            f" Or choose another home. {MAY_NEED_CODE}"
         )
         raise DeviceError(problem, advice)
 
