@@ -238,12 +238,12 @@ def test_a_burst_of_commands_loads_the_ca_certificates_once(
     assert load.call_count == loads
 
 
-def test_a_reader_with_other_filters_learns_the_settings_and_the_position(project: Project):
+def test_a_reader_with_a_narrower_filter_learns_the_settings_and_the_position(project: Project):
     project.send(project.a, 1, 2)
     with feed_of(project, subscription="billing", device="a") as feed:
         feed.ack(next(feed))
     with pytest.raises(Refused, match=r"partitions: 1, device: 'a', kind: any.* after position 1"):
-        read(project, subscription="billing")
+        read(project, subscription="billing", device="a", kind="heartbeat")
 
 
 def test_a_waiting_reader_saves_its_cursor_and_ends_when_closed(project: Project):
