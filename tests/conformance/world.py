@@ -37,8 +37,8 @@ class World:
         """Add keys, and return a copy of the device for each one, with the latest credential."""
         command = f"device invite {TENANT} {device.name} --project {PROJECT} --add-key"
         others = [replace(device, key=Key()) for _ in range(count)]
-        for other, made in zip(others, self.program.run_all(*[command] * count), strict=True):
-            assert other.enrol(made["code"]).status == 200
+        for other in others:  # One at a time, because an enrolment withdraws the device's older codes.
+            assert other.enrol(self.program.run(*command.split())["code"]).status == 200
         return [replace(other, credential=others[-1].credential) for other in others]
 
 
