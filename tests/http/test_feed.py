@@ -337,7 +337,9 @@ def test_a_conflict_suggests_the_old_cursor_only_if_no_wanted_event_was_skipped(
     project.call(kind="heartbeat", device="a")
     assert "start after position 0" in project.call(kind="heartbeat", device="a", partitions=2).document["detail"]
     for other_filter in ({"kind": "task-status", "device": "a"}, {"kind": "heartbeat"}):
-        assert "read from the start" in project.call(**other_filter).document["detail"]
+        detail = project.call(**other_filter).document["detail"]
+        assert "read from the start" in detail
+        assert detail.endswith("gets its earlier events again")
 
 
 def test_a_claim_or_a_seek_fences_the_reader_of_a_partition(project: Project):

@@ -150,8 +150,10 @@ async def ensure(
         )
         advice = f"use these, or choose another name and start after position {min(found.positions)}"
         if found.device not in (None, settings.device) or found.kind not in (None, settings.kind):
-            # The cursor has passed events that only the new filter selects.
-            advice = "use these, or choose another name and read from the start, because the old filter skipped events"
+            advice = (
+                "use these, or choose another name and read from the start, because the old filter skipped events. "
+                "The reader then gets its earlier events again"
+            )
         raise Refused(Reason.CONFLICT, f"{problem}: {advice}")
     return found, is_new
 
