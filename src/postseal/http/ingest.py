@@ -9,7 +9,7 @@ from postseal.http.responses import Refusals, Response
 from postseal.http.routing import ENVELOPE_SCHEMA, JSON, Content, Route
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound
 from postseal.limits import pause_if_busy
-from postseal.registry.authentication import Caller, Role
+from postseal.registry.authentication import Role
 from postseal.service.compose import Service
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
@@ -73,14 +73,10 @@ class EnvelopeEndpoints:
             body = await request.read_body(media_type, max_bytes)
         except BodyRefused as refused:
             return await self._inbox.refuse(Inbound(caller, refused.received), refused.reason, refused.detail)
+        reauthenticate = partial(self._authenticator.reauthenticate, caller, request.peer, request.credential)
         if request.has_late_body:  # The credential may have been revoked while the body was arriving.
-            request.caller = caller = await self._reauthenticate(request, caller)
-        return Inbound(caller, body, partial(self._reauthenticate, request, caller))
-
-    async def _reauthenticate(self, request: Request, caller: Caller) -> Caller:
-        """Verify the credential again if it has left the cache. Raises Refused if it is no longer valid."""
-        is_cached = self._authenticator.peek(request.credential)
-        return caller if is_cached else await self._authenticator.identify(request.peer, request.credential)
+            request.caller = caller = await reauthenticate()
+        return Inbound(caller, body, reauthenticate)
 
     def _respond(self, request: Request, verdict: Verdict) -> Response:
         self._record_verdicts(request, [verdict])

@@ -82,7 +82,7 @@ class Inbound:
     caller: Caller
     body: bytes = field(repr=False)
     reauthenticate: Callable[[], Awaitable[object]] | None = field(default=None, repr=False)
-    """Checks the credential again before the commit, because validation can wait for a long time."""
+    """`Authenticator.reauthenticate`. It runs before the commit, because validation can wait for a long time."""
 
 
 class Inbox:

@@ -361,6 +361,10 @@ class Authenticator:
         limit_set = self._choose_limit_set(f"{caller.tenant}/{caller.device}", peer) if caller.device else 0
         return replace(caller, limit_set=limit_set) if limit_set else caller
 
+    async def reauthenticate(self, caller: Caller, peer: str, credential: str | None) -> Caller:
+        """Like `identify`, for a request that has waited. Returns `caller` while its credential is still cached."""
+        return caller if self.peek(credential) else await self.identify(peer, credential)
+
     def _choose_limit_set(self, device: str, peer: str) -> int:
         network, proofs = peer_key(peer), self._proven.peek(device) or _Proofs()
         if proofs.includes(network, self._clock()):
