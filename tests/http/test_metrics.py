@@ -227,8 +227,10 @@ def test_a_call_of_a_moved_tenant_is_not_counted_as_a_fault(fresh: Site) -> None
 def test_a_connection_beyond_the_limit_is_not_counted_as_a_fault(access: Access) -> None:
     with running_site(access, Settings()) as site, capture_logs() as events:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("postseal.http.server.Guard.make_room", Mock(return_value=False))
-            patch.setattr("postseal.http.server.Guard.max_connections", property(lambda _: 0), raising=False)
+            patch.setattr("postseal.http.server.ConnectionLimiter.make_room", Mock(return_value=False))
+            patch.setattr(
+                "postseal.http.server.ConnectionLimiter.max_connections", property(lambda _: 0), raising=False
+            )
             with site.client():
                 until(lambda: any(event["event"] == "refused" for event in events))
         found = scrape(site.port)

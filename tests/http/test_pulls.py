@@ -32,7 +32,7 @@ from postseal.delivery.pull import PullQueue
 from postseal.delivery.queue import Lease
 from postseal.delivery.waiting import MAX_WAITING_PER_DEVICE
 from postseal.http import app
-from postseal.http.server import Guard
+from postseal.http.server import ConnectionLimiter
 from postseal.registry import authentication
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
@@ -332,22 +332,24 @@ def test_a_full_process_closes_a_waiting_claim_unless_a_caller_exceeds_its_share
     monkeypatch.setattr("postseal.http.server._max_connections", lambda _: 6)
     monkeypatch.setattr("postseal.http.server.SHARES", 2)
     monkeypatch.setattr("postseal.http.server.EVICTABLE_S", 600.0)
-    guards, create = list[Guard](), Guard.__init__
-    monkeypatch.setattr(Guard, "__init__", lambda self, *args, **kw: guards.append(self) or create(self, *args, **kw))
+    limiters, create = list[ConnectionLimiter](), ConnectionLimiter.__init__
+    monkeypatch.setattr(
+        ConnectionLimiter, "__init__", lambda self, *args, **kw: limiters.append(self) or create(self, *args, **kw)
+    )
     with signing_site(access, folder) as small, ExitStack() as stack:
-        publisher, [guard] = new_publisher(small, folder), guards
+        publisher, [limiter] = new_publisher(small, folder), limiters
         pullers = [new_puller(publisher, f"device-{number}") for number in range(6 - sending)]
-        until(lambda: not guard.connections)
+        until(lambda: not limiter.connections)
         clients = [stack.enter_context(small.client()) for _ in range(6)]
         assert clients[0].ask(pullers[0].request(CLAIM, {})).status == 200
-        assert not guard.claiming
+        assert not limiter.claiming
         for puller, client in zip(pullers, clients, strict=False):
             client.send(puller.request(CLAIM, {"wait": 30}))
-        until(lambda: len(guard.claiming) == len(pullers))
+        until(lambda: len(limiter.claiming) == len(pullers))
         show = request("GET", f"{DELIVERIES}/{uuid4()}", credential=publisher.sender)
         assert [client.ask(show).status for client in clients[-sending:]] == [404] * sending
         assert small.ask(request("GET", "/healthz")).status == 200
-        assert len(guard.claiming) == len(pullers) - (sending <= 3)
+        assert len(limiter.claiming) == len(pullers) - (sending <= 3)
 
 
 def test_a_waiting_claim_leases_nothing_after_a_newer_claim_in_any_process(puller: Puller) -> None:

@@ -169,10 +169,10 @@ async def listening(service: Service, listener: socket.socket, *, routes: Sequen
     if routes:
         max_connections = math.ceil(max_connections * MAX_CONSOLE_CONNECTIONS / MAX_CONNECTIONS)
     app = App(service, routes)
-    guard = Guard(app, service.settings.receive_deadline_s, max_connections, is_console=bool(routes))
+    limiter = ConnectionLimiter(app, service.settings.receive_deadline_s, max_connections, is_console=bool(routes))
     config = uvicorn.Config(
-        guard,
-        http=cast("type[asyncio.Protocol]", partial(HttpConnection, guard)),
+        _return_to_connection,
+        http=cast("type[asyncio.Protocol]", partial(HttpConnection, limiter)),
         ws="none",
         lifespan="off",
         interface="asgi3",
@@ -188,7 +188,7 @@ async def listening(service: Service, listener: socket.socket, *, routes: Sequen
     server = _EmbeddedServer(config)
     # uvicorn gets no socket. `_FairAcceptor` accepts the connections, and uvicorn only tracks and shuts them down.
     serving = asyncio.create_task(server.serve([]))
-    make_protocol = partial(HttpConnection, guard, config=config, server_state=server.server_state)
+    make_protocol = partial(HttpConnection, limiter, config=config, server_state=server.server_state)
     acceptor = _FairAcceptor(listener, make_protocol)
     try:
         while not server.started:
@@ -205,11 +205,16 @@ async def listening(service: Service, listener: socket.socket, *, routes: Sequen
         server.should_exit = True
         service.waiting.waiters.end()
         service.pulling.end()
-        abort = asyncio.get_running_loop().call_later(GRACE_S, guard.abort_all)
+        abort = asyncio.get_running_loop().call_later(GRACE_S, limiter.abort_all)
         await asyncio.wait([serving])
-        while guard.connections:  # noqa: ASYNC110 - the last responses are still being read
+        while limiter.connections:  # noqa: ASYNC110 - the last responses are still being read
             await asyncio.sleep(0.02)
         abort.cancel()
+
+
+async def _return_to_connection(scope: Scope, receive: Receive, send: Send) -> None:
+    """Serve as uvicorn's ASGI application: pass each parsed request to `HttpConnection.handle` of its connection."""
+    await scope["state"].pop(_CONNECTION).handle(scope, receive, send)
 
 
 def files_needed(settings: Settings) -> int:
@@ -274,10 +279,10 @@ def _find_in_largest_group(amounts: Mapping[HttpConnection, int]) -> HttpConnect
     return max(amounts, key=lambda each: [used[name] for name in each.groups])
 
 
-class Guard:
-    """The connections of one process, and the ASGI application that uvicorn calls for them.
+class ConnectionLimiter:
+    """Tracks the connections of one process, and chooses which to close at a limit.
 
-    A connection without a tenant is anonymous. Anonymous connections are closed first when a limit is reached.
+    A connection without a tenant is anonymous. Anonymous connections are closed first.
     """
 
     def __init__(self, app: App, receive_deadline_s: float, max_connections: int, *, is_console: bool) -> None:
@@ -293,10 +298,6 @@ class Guard:
         self.claiming: dict[HttpConnection, None] = {}
         self.idle_since: OrderedDict[HttpConnection, float] = OrderedDict()
         self.unread: dict[HttpConnection, asyncio.TimerHandle] = {}
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass a request that uvicorn has parsed to `HttpConnection.handle` of its connection."""
-        await scope["state"].pop(_CONNECTION).handle(scope, receive, send)
 
     def make_room(self, network: str) -> bool:
         """Close a connection for a new one from `network`. Return whether one could be closed."""
@@ -448,8 +449,8 @@ class _Framing:
 class HttpConnection(asyncio.BufferedProtocol):
     """Acts as the socket's asyncio protocol and as uvicorn's transport. `options` go to uvicorn's protocol."""
 
-    def __init__(self, guard: Guard, **options: Any) -> None:
-        self._guard = guard
+    def __init__(self, limiter: ConnectionLimiter, **options: Any) -> None:
+        self._limiter = limiter
         self._loop = asyncio.get_running_loop()
         self._http: asyncio.Protocol = AutoHTTPProtocol(**options | {"app_state": {_CONNECTION: self}})
         self._framing = _Framing()
@@ -471,30 +472,30 @@ class HttpConnection(asyncio.BufferedProtocol):
         self.peer: str = (transport.get_extra_info("peername") or [UNKNOWN_PEER])[0]
         self.network = peer_key(self.peer)
         self._http.connection_made(cast("asyncio.Transport", self))
-        guard = self._guard
-        excess = len(guard.connections) + 1 - guard.max_connections
-        has_room = excess <= 0 or guard.make_room(self.network)
-        guard.connections.add(self)
-        guard.by_peer.assign(self, self.network)
+        limiter = self._limiter
+        excess = len(limiter.connections) + 1 - limiter.max_connections
+        has_room = excess <= 0 or limiter.make_room(self.network)
+        limiter.connections.add(self)
+        limiter.by_peer.assign(self, self.network)
         self._set_tenant(None)
         if not has_room:
             self._is_discarding = excess <= MAX_EXCESS
             self._reject(Refused(Reason.UNAVAILABLE, "Too many connections. Retry later."))
         else:
-            self._guard.idle_since[self] = time.monotonic()
+            self._limiter.idle_since[self] = time.monotonic()
             self._timer = self._loop.call_later(IDLE_S, self.close)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio's signature
         """Cancel the handler and release the connection's resources."""
         self._is_closed = True
-        self._guard.discard(self)
+        self._limiter.discard(self)
         self._cancel_timer()
         self._detach()
         self.resume_writing()
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - asyncio's signature
         """Limit the size of the next read."""
-        return self._guard.read_buffer[: max(1, self._readable_bytes())]
+        return self._limiter.read_buffer[: max(1, self._readable_bytes())]
 
     def buffer_updated(self, nbytes: int) -> None:
         """Pass on the current request, and buffer pipelined ones. Reading continues so that a disconnect is seen."""
@@ -503,19 +504,19 @@ class HttpConnection(asyncio.BufferedProtocol):
             self.transport.pause_reading()
             self._loop.call_later(DISCARD_PAUSE_S, self._update_reading)
             return
-        self._buffer += self._guard.read_buffer[:nbytes]
+        self._buffer += self._limiter.read_buffer[:nbytes]
         self._framing.steps += 1
         self._parse()
 
     def pause_writing(self) -> None:
         """Suspend the response until the client reads."""
         self._http.pause_writing()
-        self._guard.add_unread(self)
+        self._limiter.add_unread(self)
 
     def resume_writing(self) -> None:
         """Continue the response."""
         self._http.resume_writing()
-        if timer := self._guard.unread.pop(self, None):
+        if timer := self._limiter.unread.pop(self, None):
             timer.cancel()
 
     def _parse(self) -> None:
@@ -538,7 +539,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         if self._framing.is_complete or self._is_discarding or self._is_closed:
             return READ_BYTES
         reserved = self._handler[1].reserved_bytes if self._handler else 0
-        ahead = max(MIN_READ_AHEAD_BYTES, READ_AHEAD_BYTES // (len(self._guard.connections) or 1), reserved)
+        ahead = max(MIN_READ_AHEAD_BYTES, READ_AHEAD_BYTES // (len(self._limiter.connections) or 1), reserved)
         return reserved + min(ahead, READ_BYTES) - self._framing.body_bytes
 
     def _update_reading(self) -> None:
@@ -580,11 +581,11 @@ class HttpConnection(asyncio.BufferedProtocol):
             # Otherwise uvicorn gets the valid part, so that `handle` can identify the caller before it refuses.
         if self._framing.is_complete:
             self._deadline = None
-            self._guard.idle_since.pop(self, None)
+            self._limiter.idle_since.pop(self, None)
         elif self._deadline is None:
-            self._deadline = self._loop.time() + self._guard.receive_deadline_s
-            self._guard.idle_since[self] = time.monotonic()
-            self._guard.idle_since.move_to_end(self)
+            self._deadline = self._loop.time() + self._limiter.receive_deadline_s
+            self._limiter.idle_since[self] = time.monotonic()
+            self._limiter.idle_since.move_to_end(self)
             self._cancel_timer()
             self._timer = self._loop.call_at(self._deadline, self.close)
         self._buffer = self._buffer[len(data) :]
@@ -595,7 +596,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         if self._is_closed:
             self._detach()
             return
-        app, error = self._guard.app, self._framing.error
+        app, error = self._limiter.app, self._framing.error
         if not self._framing.is_complete:
             receive = partial(self._receive, receive)
         request = Request(scope, receive, app.proxies, app.budget, self._deadline)
@@ -606,7 +607,7 @@ class HttpConnection(asyncio.BufferedProtocol):
             response = await (app.respond_invalid(request, error) if error else app.respond(request))
             if request.tenant is None:  # The previous tenant no longer applies: a proxy shares connections.
                 self._set_tenant(None)
-            self._guard.claiming.pop(self, None)
+            self._limiter.claiming.pop(self, None)
             await self._send(send, response)
         except asyncio.CancelledError:
             if not self._is_closed:
@@ -620,7 +621,7 @@ class HttpConnection(asyncio.BufferedProtocol):
             self.close()
         elif not self.is_closing():
             self._framing.reset()
-            self._guard.idle_since[self] = time.monotonic()
+            self._limiter.idle_since[self] = time.monotonic()
             if self._buffer:
                 self._parse()
 
@@ -632,7 +633,7 @@ class HttpConnection(asyncio.BufferedProtocol):
     @property
     def is_claiming(self) -> bool:
         """Whether a device's claim is in progress and has no response yet."""
-        return self in self._guard.claiming
+        return self in self._limiter.claiming
 
     def _set_tenant(self, tenant: str | None) -> None:
         if self._is_closed:
@@ -641,19 +642,19 @@ class HttpConnection(asyncio.BufferedProtocol):
         caller = tenant and self._handler and self._handler[1].caller
         key = caller_key(caller) if caller else None
         self.groups = (tenant,), (tenant, key), (tenant, key, self.network)
-        self._guard.by_tenant.assign(self, tenant or UNKNOWN_TENANT)
+        self._limiter.by_tenant.assign(self, tenant or UNKNOWN_TENANT)
         if caller and self._handler and self._handler[1].scope["path"] == CLAIM_PATH:
-            self._guard.claiming[self] = None
+            self._limiter.claiming[self] = None
         if tenant is None:
-            self._guard.anonymous.assign(self, self.network)
+            self._limiter.anonymous.assign(self, self.network)
         else:
-            self._guard.anonymous.discard(self)
+            self._limiter.anonymous.discard(self)
 
     async def _send(self, send: Send, response: responses.Response) -> None:
         headers = _headers(response, is_last=self._is_discarding or not self._framing.is_complete)
         self._output, self.response_bytes = [], len(response.body)
-        if self in self._guard.unread:  # This response waits behind an earlier one, so `pause_writing` is not called.
-            self._guard.limit_unread()
+        if self in self._limiter.unread:  # This response waits behind an earlier one, so `pause_writing` is not called.
+            self._limiter.limit_unread()
         await send({"type": "http.response.start", "status": response.status, "headers": headers})
         # Send in parts, so that an unread body is not copied into the write buffer.
         body = memoryview(response.body)
@@ -666,11 +667,11 @@ class HttpConnection(asyncio.BufferedProtocol):
     def _reject(self, error: Refused) -> None:
         if self._output is None:
             if self._handler:
-                response = self._guard.app.refuse(self._handler[1], error)
+                response = self._limiter.app.refuse(self._handler[1], error)
             else:
                 correlation_id = new_correlation_id()
                 refusal = Refusal(error.reason, correlation_id, error.detail).with_cause(error)
-                self._guard.app.refusals.note(refusal, None, self.peer)
+                self._limiter.app.refusals.note(refusal, None, self.peer)
                 response = responses.from_refused(error, refusal)
             line = f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}".encode()
             self.write(b"\r\n".join([line, *map(b": ".join, _headers(response, is_last=True)), b"", response.body]))

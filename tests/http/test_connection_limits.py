@@ -393,15 +393,15 @@ def test_response_has_date_but_no_server_header(site: Site) -> None:
 
 
 def test_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    exceeded, add = threading.Event(), server.Guard.add_unread
+    exceeded, add = threading.Event(), server.ConnectionLimiter.add_unread
 
-    def add_unread(self: server.Guard, connection: server.HttpConnection) -> None:
+    def add_unread(self: server.ConnectionLimiter, connection: server.HttpConnection) -> None:
         if len(self.unread) == 2:
             exceeded.set()
         add(self, connection)
 
     monkeypatch.setattr(server, "MAX_UNREAD", 2)
-    monkeypatch.setattr(server.Guard, "add_unread", add_unread)
+    monkeypatch.setattr(server.ConnectionLimiter, "add_unread", add_unread)
     completed: list[set[int]] = []
     with ExitStack() as stack:
         clients = [stack.enter_context(Client(site.port, buffer_bytes=4096)) for _ in range(3)]
@@ -419,16 +419,16 @@ def test_unread_responses_are_limited_by_their_size(
     site: Site, monkeypatch: pytest.MonkeyPatch, is_pipelined: bool
 ) -> None:
     """Slow readers of large responses took gigabytes. The largest user is dropped, although it is the newest."""
-    added, add, send = threading.Semaphore(0), server.Guard.add_unread, server.HttpConnection._send
+    added, add, send = threading.Semaphore(0), server.ConnectionLimiter.add_unread, server.HttpConnection._send
 
-    def add_unread(self: server.Guard, connection: server.HttpConnection) -> None:
+    def add_unread(self: server.ConnectionLimiter, connection: server.HttpConnection) -> None:
         add(self, connection)
         added.release()
 
     small, large = bytes(8 << 20), bytes(16 << 20)
     bodies = iter([small, small, large] if is_pipelined else [small, large])
     monkeypatch.setattr(server, "MAX_UNREAD_BYTES", 20 << 20)
-    monkeypatch.setattr(server.Guard, "add_unread", add_unread)
+    monkeypatch.setattr(server.ConnectionLimiter, "add_unread", add_unread)
     monkeypatch.setattr(
         server.HttpConnection, "_send", lambda *args: send(*args[:2], responses.Response(200, (), next(bodies)))
     )
@@ -451,15 +451,15 @@ def test_unread_responses_are_limited_by_their_size(
 def test_unread_responses_of_others_do_not_end_a_slow_download(
     site: Site, monkeypatch: pytest.MonkeyPatch, tenant: str | None
 ) -> None:
-    added, add = threading.Semaphore(0), server.Guard.add_unread
+    added, add = threading.Semaphore(0), server.ConnectionLimiter.add_unread
 
-    def add_unread(self: server.Guard, connection: server.HttpConnection) -> None:
+    def add_unread(self: server.ConnectionLimiter, connection: server.HttpConnection) -> None:
         add(self, connection)
         added.release()
 
     large = bytes(8 << 20)  # More than the kernel buffers.
     monkeypatch.setattr(server, "MAX_UNREAD", 2)
-    monkeypatch.setattr(server.Guard, "add_unread", add_unread)
+    monkeypatch.setattr(server.ConnectionLimiter, "add_unread", add_unread)
     send = server.HttpConnection._send
     monkeypatch.setattr(
         server.HttpConnection, "_send", lambda *args: send(*args[:2], responses.Response(200, (), large))
