@@ -43,7 +43,13 @@ from postseal.delivery.deliveries import (
     show_in,
 )
 from postseal.delivery.intents import IntentFilter, IntentQuery, cancel_all_intents, list_intents
-from postseal.delivery.pending import PendingDeliveries, send_all_now
+from postseal.delivery.pending import (
+    EXPIRE_LISTED,
+    PendingDeliveries,
+    cancel_all,
+    end_listed,
+    send_all_now,
+)
 from postseal.delivery.queue import Mode
 from postseal.delivery.relay import drop_intents, take_intents
 from postseal.errors import AdminError
@@ -376,6 +382,28 @@ def test_cancelling_an_expired_delivery_settles_it_as_expired(access: Access):
     assert cancelled(orders, delivery) is Cancelled.EXPIRED
     assert orders.rows("state", "settlements") == [("expired",)]
     assert_consistent(access)
+
+
+def test_a_valid_lease_keeps_its_success_after_the_expiry(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    lease = orders.lease()
+    orders.as_owner("UPDATE queue SET expires_at = now() - interval '1 s', due_at = now() + interval '1 hour'")
+    assert orders.claim().ended == 0
+    transact(access, partial(end_listed, statement=EXPIRE_LISTED, tenant=orders.tenant, keys=[(orders.stream, 1)]))
+    assert cancelled(orders, delivery) is Cancelled.DELIVERING
+    orders.settle(settled(lease, Verdict.DELIVERED))
+    assert orders.rows("state", "settlements") == [("delivered",)]
+
+
+def test_a_bulk_cancel_does_not_record_an_attempt_in_flight_as_expired(access: Access):
+    orders = new_recipient(access)
+    orders.publish()
+    orders.lease()
+    orders.as_owner("UPDATE queue SET expires_at = now() - interval '1 s', due_at = now() + interval '1 hour'")
+    result = run_operation(access, cancel_all, PendingDeliveries())
+    assert (result.cancelled, result.in_flight) == (1, 1)
+    assert orders.rows("state", "settlements") == [("cancelled",)]
 
 
 def test_other_tenants_and_projects_cannot_cancel(access: Access):

@@ -366,7 +366,7 @@ WITH found AS MATERIALIZED (
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(after)s::bigint[], %(sequence)s::bigint[])
          AS a (tenant, stream, after, through)
     CROSS JOIN LATERAL (
-        SELECT q.tenant, q.stream, q.sequence, q.attempt, q.attempt_limit, q.expires_at, q.stage FROM queue q
+        SELECT q.tenant, q.stream, q.sequence, q.attempt, q.attempt_limit, q.expires_at, q.stage, q.due_at FROM queue q
         WHERE q.tenant = a.tenant AND q.stream = a.stream AND q.sequence > a.after AND q.sequence <= a.through
           AND {matches}
         ORDER BY q.sequence LIMIT %(rows)s FOR NO KEY UPDATE
@@ -450,16 +450,22 @@ async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow
     return DueNow(sum(step.changed for step in steps))
 
 
-_END: LiteralString = """{found}, ended AS (
+_IS_EXPIRED: LiteralString = (
+    "q.expires_at <= clock_timestamp() IS TRUE AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp())"
+)
+_END: LiteralString = (
+    """{found}, ended AS (
     DELETE FROM queue q USING found f
     WHERE q.tenant = ANY (ARRAY[f.tenant]) AND q.stream = f.stream AND q.sequence = f.sequence
 ), settled AS (
     INSERT INTO settlements (tenant, stream, sequence, state, attempt, attempt_limit)
-    SELECT tenant, stream, sequence, CASE WHEN expires_at <= clock_timestamp() THEN 'expired' ELSE 'cancelled' END,
-           attempt, attempt_limit
-    FROM found
+    SELECT tenant, stream, sequence, CASE WHEN {is_expired} THEN 'expired' ELSE 'cancelled' END, attempt, attempt_limit
+    FROM found q
 ), {count_settled}
-{step}""".replace("{count_settled}", COUNT_SETTLED.format(rows="found")).replace("{step}", _SELECT_STEP)
+{step}""".replace("{count_settled}", COUNT_SETTLED.format(rows="found"))
+    .replace("{step}", _SELECT_STEP)
+    .replace("{is_expired}", _IS_EXPIRED)
+)
 CANCEL: LiteralString = _END.replace("{found}", _FOUND.format(matches=_HAS_CODE))
 
 
@@ -559,9 +565,6 @@ WITH found AS MATERIALIZED (
 )""".replace("{keys}", LISTED_KEYS)
 CANCEL_LISTED: LiteralString = _END.replace("{found}", _LISTED.format(condition="true", wait=""))
 # The lease is checked again under the row lock, because its holder may have renewed it.
-_IS_EXPIRED: LiteralString = (
-    "q.expires_at <= clock_timestamp() IS TRUE AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp())"
-)
 EXPIRE_LISTED: LiteralString = _END.replace("{found}", _LISTED.format(condition=_IS_EXPIRED, wait="SKIP LOCKED"))
 
 
