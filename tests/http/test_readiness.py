@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, LiteralString
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import psycopg
 import pytest
@@ -34,6 +34,7 @@ from postseal.delivery import failover, queue
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Receipt, Refusal, Unavailable
 from postseal.ingest.commit import CommitConnection, Committer
+from postseal.logs import Throttle
 from postseal.metrics import Metrics
 from postseal.recovery.cells import advance_sequences
 from postseal.recovery.verify import verify
@@ -316,6 +317,14 @@ def test_damaged_data_is_logged_with_advice_and_keeps_the_process_ready(site: Si
         assert "unexpected error" not in str(logged)
 
 
+def test_a_repeated_bug_is_logged_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postseal.logs._repeated_errors", Throttle(86_400))
+    monkeypatch.setattr("postseal.http.app.Health", lambda _status: 1 / 0)
+    with capture_logs() as logged:
+        assert [site.ask(get("/healthz")).status for _ in range(2)] == [503, 503]
+    assert [line["event"] for line in logged].count("unexpected error") == 1
+
+
 def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> None:
     """An empty mount point counts too. One tenant's missing file does not, while another tenant's key works."""
     folder = tmp_path / "signing"
@@ -351,10 +360,11 @@ def test_missing_or_wrong_deployment_key_fails_readiness(site: Site, tmp_path: P
     operator = issue(site.access, "acme", None, ["apollo"], "operator").reveal()
     body = b'{"destination":"bills","mode":"push","url":"https://receiver.example.net/"}'
     path = "/v1/admin/projects/apollo/destinations"
-    with capture_logs() as logged:
-        answer = site.ask(request("POST", path, body, credential=operator, content_type="application/json"))
-    assert "see `deployment_key_not_used` in the log" in answer.document["detail"]
-    assert "deployment_key_not_used" in [line["event"] for line in logged]
+    with patch("postseal.logs._repeated_errors", Throttle(86_400)), capture_logs() as logged:
+        for _ in range(2):
+            answer = site.ask(request("POST", path, body, credential=operator, content_type="application/json"))
+            assert "see `deployment_key_not_used` in the log" in answer.document["detail"]
+    assert [line["event"] for line in logged].count("deployment_key_not_used") == 1
     right.replace(file)
     assert not fault(site)
 

@@ -36,6 +36,7 @@ from postseal.delivery.push.secrets import (
 )
 from postseal.errors import AdminError, Reason, StartupError, Unavailable
 from postseal.limits import Cache
+from postseal.logs import Throttle, log_error
 from postseal.private_files import exists
 from postseal.registry.fields import Result, SecretResult, doc
 from postseal.registry.operation import INSERT_PLATFORM_EVENT, Document, Operator, View
@@ -133,7 +134,7 @@ async def load_key(operator: Operator) -> DeploymentKey:
         if operator.is_local:
             raise
         # The message names files of the server, which a tenant must not see.
-        _log.error("deployment_key_not_used", why=str(error))
+        log_error("deployment_key_not_used", error, "error")
         raise Unavailable("the deployment key cannot be used: see `deployment_key_not_used` in the log") from None
 
 
@@ -221,6 +222,7 @@ class Targets:
         self._key_file = key_file
         self._clock = clock
         self._key_read_s = clock()
+        self._log_throttle = Throttle()
         self._cache = Cache[tuple[str, int, int | str], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
 
     async def get(self, tenant: str, versions: Mapping[int, int | str]) -> dict[int, Target]:
@@ -241,7 +243,7 @@ class Targets:
                 targets[stream] = Target(fault=Code.SECRET_UNUSABLE)
                 unusable += 1
             self._cache.put((tenant, stream, versions[stream]), targets[stream])
-        if unusable:
+        if unusable and self._log_throttle.admit(tenant=tenant):
             is_current = await self._database.transact(read_fingerprint, tenant=None) == self._key.fingerprint
             file, advice = str(self._key_file), ROTATE_SECRETS if is_current else RESTORE_KEY
             _log.error("secrets_not_opened", tenant=tenant, destinations=unusable, file=file, advice=advice)

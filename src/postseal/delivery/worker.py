@@ -19,8 +19,7 @@ from urllib.parse import urlsplit
 from uuid import UUID, uuid4
 
 import msgspec
-import structlog
-from structlog.typing import FilteringBoundLogger
+from structlog.contextvars import bound_contextvars
 
 from postseal import tracing
 from postseal.database.pool import Connection, Database
@@ -33,7 +32,7 @@ from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_S, Concurrency, Due, TenantScheduler
 from postseal.errors import DatabaseBusy, TenantFenced, Unavailable
 from postseal.limits import Rate, RateLimiter, metered, paused
-from postseal.logs import cause_of, log_error, logging_errors
+from postseal.logs import log_error, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.rules.flow import Flow
@@ -61,8 +60,6 @@ PROBE_SHARE = 0.9
 """The share of claims that probe while payloads may hang a receiver. The other claims keep retries from starving."""
 STALL_S = 2.0
 """A process that does not run for this time may miss responses and deadlines, which is not the receivers' fault."""
-
-_log: FilteringBoundLogger = structlog.get_logger("postseal.worker")
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,9 +319,9 @@ class Worker:
             permit.callback(asyncio.get_running_loop().call_later(SLOW_BATCH_S, permit.close).cancel)
             try:
                 await metered(self._run_batch(dues, on_sent=permit.close), lambda: dues[0].tenant)
-            except TimeoutError:
+            except TimeoutError as error:
                 self.timed_out_batches += 1
-                _log.warning("batch_timed_out", tenant=dues[0].tenant, seconds=self._config.batch_timeout_s)
+                log_error("batch_timed_out", error, tenant=dues[0].tenant, seconds=self._config.batch_timeout_s)
             except Exception as error:  # noqa: BLE001 - a failed batch must not stop the others
                 self.failed_batches += 1
                 log_error("batch_failed", error)
@@ -726,7 +723,8 @@ async def _build_request(lease: Lease, target: Target) -> PushRequest | Code:
         body = wrap(lease.payload, lease.keyid, lease.signature)
         return await PushRequest(lease.delivery, *destination, body, target.secrets, lease.attempt).sign(time.time())
     except Exception as error:  # noqa: BLE001 - a damaged delivery or secret must not affect the rest of the batch
-        _log.error("sender_failed", tenant=lease.tenant, delivery=str(lease.delivery), **cause_of(error))
+        with bound_contextvars(delivery=str(lease.delivery)):  # As an argument, each id would count as a new cause.
+            log_error("sender_failed", error, "error", tenant=lease.tenant)
         return Code.SENDER_FAILED
 
 

@@ -13,11 +13,11 @@ from http import HTTPStatus
 from typing import Literal
 
 import psycopg
-import structlog
 from msgspec import Struct
 from prometheus_client.exposition import choose_encoder
 from starlette.datastructures import Headers
 from starlette.routing import compile_path
+from structlog.contextvars import bound_contextvars
 
 from postseal import correlation, tracing
 from postseal.correlation import new_correlation_id
@@ -34,7 +34,7 @@ from postseal.http.responses import LIMITED_DELAY_S, NO_STORE, Refusals, Respons
 from postseal.http.routing import JSON, Content, Handler, Route, Router, json_response, operation_routes, public_route
 from postseal.http.streams import StreamEndpoints
 from postseal.limits import RateLimiter, metered, parse_address, peer_key, wait_in_line
-from postseal.logs import cause_of
+from postseal.logs import log_error
 from postseal.registry.authentication import Caller, RateLimited
 from postseal.service.compose import Service
 from postseal.tasks import SharedTask, is_waiting
@@ -47,8 +47,6 @@ MAX_PATH_BYTES = 1024
 OPENMETRICS = "application/openmetrics-text"
 CACHE_S = 1.0
 PROBE_PATHS = (b"/healthz", b"/readyz")
-
-_log = structlog.get_logger("postseal.http")
 
 
 def _api_routes(service: Service, refusals: Refusals) -> list[Route]:
@@ -202,11 +200,11 @@ class App:
                 refused = Refused(Reason.UNAVAILABLE, UNUSABLE)
             case _:
                 # The exception's message is omitted because it may quote the request.
-                log = _log.bind(correlation_id=correlation.text(correlation_id))
-                log.error("unexpected error", **cause_of(error))
+                with bound_contextvars(correlation_id=correlation.text(correlation_id)):
+                    log_error("unexpected error", error, "error")
                 is_read = request.scope["method"] in ("GET", "HEAD")
                 effect = "ended the request" if is_read else "left the outcome unknown. Check the state, then retry"
-                advice = "The service's log has the cause under the correlation id."
+                advice = "See `unexpected error` in the service's log."
                 refused = Refused(Reason.UNAVAILABLE, f"An unexpected error {effect}. {advice}")
         # Break any reference cycle that would keep the request body in memory.
         error.__traceback__ = error.__context__ = None

@@ -39,7 +39,7 @@ from postseal.errors import (
     Unavailable,
 )
 from postseal.limits import Cache
-from postseal.logs import where
+from postseal.logs import Throttle, where
 from postseal.private_files import exists, read_private, sync_folder, write_private
 from postseal.registry import keys
 from postseal.registry.fields import Request, Result, milliseconds
@@ -119,6 +119,7 @@ class PemFolder:
     def __init__(self, folder: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self._folder = folder
         self._keys: Cache[tuple[str, str], bytes] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
+        self._log_throttle = Throttle()
 
     def __repr__(self) -> str:
         return f"PemFolder({str(self._folder)!r})"
@@ -166,7 +167,8 @@ class PemFolder:
             why = error.strerror if isinstance(error, OSError) else str(error)
             if isinstance(error, PermissionError):
                 why = f"{why}. The user that runs postseal must own the file and its folder"
-            _log.warning("signing_key_not_used", file=str(path), why=why)
+            if self._log_throttle.admit(file=path, why=why):
+                _log.warning("signing_key_not_used", file=str(path), why=why)
             raise SigningFailed(EnqueueCode.SIGNING_FAILED, f"{path} cannot be used: {why}") from None
         return ed25519.expand_seed(seed)
 

@@ -16,6 +16,7 @@ from outgoing import signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import Reason, Refused
+from postseal.logs import Throttle
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
 from postseal.registry.operation import Operator
@@ -111,6 +112,19 @@ async def test_each_outage_of_a_key_is_logged_once(signing: Signing, monkeypatch
         for _ in range(4):
             await keysets._sign("acme", key, b"")
     assert [line["event"] for line in logged] == ["signing_key_not_used"] * 2
+
+
+async def test_a_damaged_key_file_is_logged_once(
+    signing: Signing, first: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(signing_keys, "Throttle", lambda: Throttle(86_400))
+    path_of(signing.folder, "acme", keyid_of(first)).write_text("damaged")
+    folder = PemFolder(signing.folder)
+    with capture_logs() as logged:
+        for _ in range(2):
+            with pytest.raises(signing_keys.SigningFailed):
+                await folder.sign("acme", keyid_of(first), b"")
+    assert [line["event"] for line in logged] == ["signing_key_not_used"]
 
 
 async def test_one_version_always_has_the_same_payload(signing: Signing, first: bytes) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from queueing import (
@@ -275,8 +276,24 @@ async def test_the_log_does_not_ask_for_a_deployment_key_that_was_replaced(
     assert logs[0]["advice"].startswith(advice)
 
 
-async def test_a_delivery_that_cannot_be_signed_waits_alone_and_costs_no_attempt(access: Access, database: Database):
+async def test_a_wrong_deployment_key_is_logged_once_for_a_tenant(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.destination_secrets.Throttle", lambda: Throttle(86_400))
+    make_destination(access, queued=1)
+    [(tenant, stream)] = sql(access, "SELECT tenant, stream FROM destinations")
+    targets = Targets(database, DeploymentKey(bytes(32)), lambda: 0.0)
+    with capture_logs() as logs:
+        for version in (1, 2):
+            await targets.get(tenant, {stream: version})
+    assert [entry["event"] for entry in logs] == ["secrets_not_opened"]
+
+
+async def test_a_delivery_that_cannot_be_signed_waits_alone_and_costs_no_attempt(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
     """The error failed the batch, which released all its deliveries without a code or a delay."""
+    monkeypatch.setattr("postseal.logs._repeated_errors", Throttle(86_400))
     damaged = make_destination(access, "damaged", queued=2, limit=1)
     sql(access, "UPDATE payloads SET keyid = 'canary-é'")
     others = make_destination(access, queued=3), make_destination(access, tenant="globex", queued=3)
@@ -288,7 +305,7 @@ async def test_a_delivery_that_cannot_be_signed_waits_alone_and_costs_no_attempt
     assert (stages(access, *others), stages(access, damaged).total()) == ({"delivered": 6}, 2)
     row = row_of(access, 1)
     assert (row["attempt"], row["attempt_limit"], row["code"], row["waits"]) == (1, 2, Code.SENDER_FAILED, True)
-    assert [entry["event"] for entry in logs] == ["sender_failed"] * 2 + ["destinations_failing"]
+    assert [entry["event"] for entry in logs] == ["sender_failed", "destinations_failing"]
     assert "canary" not in str(logs)
 
 
@@ -505,6 +522,19 @@ async def test_a_batch_timeout_cancels_pushes_and_settles_everything(
     assert len(sender.cancelled) == 3
     assert stages(access, slow, quick) == {"delivered": 3, "retry": 3}
     assert one.in_flight == 0
+
+
+async def test_batch_timeouts_are_logged_once_for_a_tenant(database: Database, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.logs._repeated_errors", Throttle(86_400))
+    one = batch_worker(database, at_once())
+    monkeypatch.setattr(one, "_run_batch", AsyncMock(side_effect=TimeoutError))
+    with capture_logs() as logs:
+        for tenant in ("acme", "acme", "globex"):
+            await one._run_in_background([schedule.Due(tenant, 1, fresh_due=True, retries_due=False)])
+    assert [(entry["event"], entry["tenant"]) for entry in logs] == [
+        ("batch_timed_out", "acme"),
+        ("batch_timed_out", "globex"),
+    ]
 
 
 async def test_the_batch_timeout_also_covers_the_claim(access: Access, database: Database):
