@@ -222,7 +222,8 @@ def test_commands_say_that_a_destination_is_disabled(outbound: Cli, monkeypatch:
     outbound("destination", "disable", *orders)
     assert "is disabled" in outbound("destination", "test", *orders).text
     assert "is disabled" in outbound("destination", "test", *orders).out
-    assert "disabled" in outbound("delivery", "send-now", "acme", "--all").text
+    hint = outbound("delivery", "send-now", "acme", "--all").text
+    assert ("disabled" in hint, "until its lease ends" in hint) == (True, True)
 
 
 def test_a_test_of_a_nats_destination_names_the_missing_setting(outbound: Cli) -> None:

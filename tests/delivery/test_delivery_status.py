@@ -232,6 +232,15 @@ def test_a_delivery_behind_a_rate_limit_does_not_blame_the_workers(access: Acces
     assert "Waiting for a worker" in str(shown(orders, delivery).why)
 
 
+def test_send_now_says_until_when_a_crashed_worker_keeps_its_lease(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    orders.lease()
+    orders.as_owner("UPDATE queue SET due_at = '2099-01-02 03:04:05Z'")
+    with pytest.raises(AdminError, match=r"crashed.* lease .*2099-01-02 03:04:05Z"):
+        run_operation(access, send_delivery_now, OneDelivery("apollo", str(delivery)))
+
+
 def test_an_expired_lease_can_be_released_after_send_now(access: Access):
     orders = new_recipient(access)
     [delivery] = orders.publish()

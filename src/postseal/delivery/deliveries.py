@@ -571,8 +571,9 @@ async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
     found = await _require(operator.connection, operator.tenant, [request.project], UUID(request.delivery))
     if found.stream is None or found.sequence is None:
         raise AdminError(Reason.CONFLICT, f"the delivery is not signed. {found.why and found.why.sentence}")
-    if found.state == "delivering":
-        raise AdminError(Reason.CONFLICT, f"attempt {found.attempt} is in flight: wait for it to finish")
+    if lease_ends := from_milliseconds(found.lease_ends_ms):
+        crash = f"If the worker or the device has crashed, wait until the lease ends at {lease_ends:%Y-%m-%d %H:%M:%SZ}"
+        raise AdminError(Reason.CONFLICT, f"attempt {found.attempt} is in flight: wait for it to finish. {crash}")
     if found.state == "dead":
         raise AdminError(Reason.CONFLICT, "the delivery is dead: use `postseal dead-letter redrive`")
     if found.state != "pending":

@@ -429,7 +429,10 @@ class DueNow(Result):
 
 
 def _format_due(result: Document) -> str:
-    hint = " (this skips disabled destinations, attempts in flight, and deliveries that are already due)"
+    hint = (
+        " (this skips disabled destinations, deliveries that are already due, and attempts in flight;"
+        " after a crash, an attempt stays in flight until its lease ends)"
+    )
     return f"{result['dueNow']} due now{'' if result['dueNow'] else hint}"
 
 
