@@ -164,7 +164,8 @@ class Relay:
         self._database = database
         self._poll_s = poll_s
         self._on_commit = on_commit
-        self._log_throttle = Throttle(every_s=60)  # Causes that were logged leave room for others.
+        # With a shorter interval, the same destinations would use up a tenant's log lines again and again.
+        self._log_throttle = Throttle(every_s=60)
         self._slow_tenants: set[str] = set()  # Their search times out, so a separate loop serves them.
         self._failed_tenants = Cache[str, bool](entries=10_000, ttl_s=BROADCAST_RETRY_S, clock=time.monotonic)
         # When a batch first met a lock, by (tenant, project) and by (tenant, project, holding transaction).

@@ -59,6 +59,9 @@ MAX_SIGNATURE_AGE_S = 60.0
 SENDER_GRACE_S = 1.0  # A custom sender can report its own timeout first.
 MAX_TEST_ATTEMPTS = 4
 MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
+PROXY_WAITS = (
+    "The proxy may be waiting for a silent address: set the proxy's connect timeout well below send_timeout_s."
+)
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
@@ -273,8 +276,7 @@ class HttpSender:
             # Without a tunnel, nothing shows whether the proxy has reached the receiver.
             has_tunnel = attempt.is_connected and attempt.origin.tls
             if isinstance(error, TimeoutError) and self.pool.proxy and not (attempt.origin.address or has_tunnel):
-                advice = "The proxy may be waiting for a silent address: set the proxy's connect timeout well below"
-                return replace(result, advice=f"{advise(result.code, None)}. {advice} send_timeout_s.")
+                return replace(result, advice=f"{advise(result.code, None)}. {PROXY_WAITS}")
             return result
 
     async def _list_origins(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[Origin]:
