@@ -238,6 +238,7 @@ def test_the_refusals_of_pgbouncer_get_advice(shared_access: Access, refusal: st
         ("FATAL:  bouncer config error", "PgBouncer's log, and check its `auth_query` and `auth_user`"),
         ('FATAL:  permission denied for database "a"', "Grant CONNECT"),
         ("server closed the connection unexpectedly", "Check that PostgreSQL is running"),
+        ("the server is a standby, not the primary", "If this server should be the primary, promote it"),
     ],
 )
 def test_connection_errors_get_advice(failure: str, advice: str):

@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial, partialmethod
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 from uuid import UUID
@@ -208,6 +209,21 @@ async def test_refusals_are_logged_once_for_each_destination(
             assert set(owner.execute("DELETE FROM intents RETURNING code")) == {("destination_unknown",)}
     named = [(call.kwargs["project"], call.kwargs["destination"]) for call in log.calls]
     assert named == [(destination.project, "north"), (destination.project, "south")]
+
+
+async def test_a_cause_of_refusals_is_logged_once_a_minute(
+    outbox: Outbox, database: Database, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.relay._log", log := CapturingLogger())
+    monkeypatch.setattr("postseal.logs.time", SimpleNamespace(monotonic=(clock := Mock())))
+    relay = Relay(outbox, database, poll_s=0.02)
+    for now_s, lines in ((0, 1), (59, 1), (60, 2)):
+        clock.return_value = now_s
+        insert_intent(access, destination="north")
+        await relay.once()
+        with as_owner(access) as owner:
+            assert owner.execute("DELETE FROM intents RETURNING code").fetchall() == [("destination_unknown",)]
+        assert len(log.calls) == lines
 
 
 @pytest.mark.parametrize("event", ["intent_refused", "intent_abandoned"])
