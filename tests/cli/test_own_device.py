@@ -667,3 +667,11 @@ def test_an_unread_log_drops_lines_and_counts_them():
         written = pipe.read(2**21).count(b"\n")
         handler.handle(logging.makeLogRecord({"msg": "again"}))
         assert pipe.read(2**21).decode() == f"postseal: again (log lines dropped before this one: {200 - written})\n"
+
+
+def test_a_second_receiver_says_why_it_waits(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.device.storage.home.LOCK_TIMEOUT_S", 0)
+    with Home(device.home).lock("receiving"):
+        ran = device("receive")
+    assert ran.err.startswith("postseal: waiting for another process that is receiving this device's commands\n")
+    assert device("receive").err == ""
