@@ -22,6 +22,16 @@ def test_refused_code_leaves_nothing_that_blocks_a_retry(machine: Machine, servi
     assert not (machine.home / "keyring").exists()
 
 
+def test_a_repeated_code_succeeds_and_changes_nothing(machine: Machine, service: Service, operator: Cli, tenant: str):
+    init, code = partial(machine, "init", tenant, "d1", "--url", service.url), invitation_code(operator, tenant, "d1")
+    keyid = init("--code", code, "--json").document["keyid"]
+    machine("send", "heartbeat", HEARTBEAT)
+    assert "the code is not for d1" in init("--code", "another").why
+    assert "the code is not for d2" in machine("init", tenant, "d2", "--code", code, "--skip-sync").why
+    status = init("--code", code, "--json").document
+    assert (status["keyid"], status["streams"][0]["pending"], status["conditions"]) == (keyid, 1, [])
+
+
 def test_enrolling_as_another_device_names_the_old_one_and_keeps_its_keys(device: Machine, operator: Cli, tenant: str):
     assert "are in files" in device("init", "--code", "c", "--keyring").why
     code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]

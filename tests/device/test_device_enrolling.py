@@ -29,7 +29,7 @@ from postseal.limits import Quota
 from postseal.registry.authentication import Authenticator, RateLimited
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire import payload as wire_payload
-from postseal.wire.proofs import FLEET_CODE_PREFIX
+from postseal.wire.proofs import FLEET_CODE_PREFIX, generate_credential
 
 SEND = HttpClient.send
 OUTAGE_WAIT_S = enrolment.OUTAGE_WAIT_S  # The `timing` fixture replaces it.
@@ -103,9 +103,20 @@ def test_a_refused_code_changes_nothing(plane: Plane, home: Path, device: Device
 
 
 def test_the_refusal_of_a_used_code_says_that_the_home_is_enrolled(plane: Plane, tmp_path: Path):
-    """`init` may be killed after the enrolment, and then be run again."""
+    """Only the code of the latest enrolment can be repeated."""
     enrol_with(plane, tmp_path, code := plane.invite("sensor"))
+    plane.enrol(tmp_path, "sensor", adds_key=True)
     with pytest.raises(NotEnrolled, match=r"already enrolled as sensor.*nothing more is needed"):
+        enrol_with(plane, tmp_path, code)
+
+
+def test_a_repeated_code_fails_if_the_service_refuses_the_device(plane: Plane, tmp_path: Path):
+    enrol_with(plane, tmp_path, code := plane.invite("sensor"))
+    enrol_with(plane, tmp_path, code)
+    with Device(tmp_path) as device:
+        plane.revoke_key(device.status().identity.keyid)
+        device._store.write("UPDATE device SET credential = ?", generate_credential().reveal())
+    with pytest.raises(NotEnrolled, match="ask an operator for a new code"):
         enrol_with(plane, tmp_path, code)
 
 

@@ -265,7 +265,7 @@ def _add_outbox_commands(add: Callable[..., Callable[..., object]]) -> None:
 
 
 def _init(args: Namespace) -> None:
-    is_repeat = False  # A boot script repeats a fleet code, and the application starts only after this command.
+    is_repeat = False  # A boot script repeats its code, and the application starts only after this command.
     if args.recover and args.restored:
         args.usage_error("use --recover after a restore of this device, or --restored after a restore of the service")
     elif args.recover and (args.tenant or args.url or args.code or args.keyring):
@@ -326,7 +326,7 @@ def _choose_key_store(home: Home, *, wants_keyring: bool, is_enrolled: bool, is_
 
 
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
-    """Return whether this is a boot script's repeat: a fleet code that has changed nothing, without --restored."""
+    """Return whether this is a script's repeat: a code that has changed nothing, without --restored."""
     old = _find_identity(home)
     target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
     is_fleet_code = code.startswith(FLEET_CODE_PREFIX)
@@ -354,8 +354,9 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
             raise
         say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
     with suppress(DeviceError):  # The enrolment is complete. The status shows a keyring that fails now.
-        if (new := _find_identity(home)) and old and new.keyid != old.keyid:
-            is_repeat = False  # A restore had lost the device, so the service also lacks its events.
+        if (new := _find_identity(home)) and old:
+            # If a fleet code has given a new key, a restore had lost the device, so the service also lacks its events.
+            is_repeat = new.keyid == old.keyid and not args.restored
         if new and exists(home.keyring) and not is_repeat:
             say(f"the private key is in the system's keyring ({KeyStore(home).name_backend(new.keyid)})")
     if is_renamed:

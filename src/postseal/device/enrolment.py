@@ -110,10 +110,10 @@ def enrol(
     `restored` states that `url` serves this device's own tenant, even if it was created again after a restore. The
     device then keeps all its events and sends them there. The names of the tenant and the device must stay the same.
 
-    A one-time code is refused after a successful call. A fleet code is safe to repeat, and gives an empty `device` a
-    random name. It never changes the tenant, the name or the service of an enrolled home, and changes the URL only with
-    `restored`. If the service refuses the home's credential, the call asks for the same name again. That succeeds only
-    if a restored service lacks the device.
+    Repeating the last successful call changes nothing, unless the service refuses the home's credential. The call then
+    asks for the same name again. That succeeds only if a restored service lacks the device.
+    A fleet code gives an empty `device` a random name. It never changes the tenant, the name or the service of an
+    enrolled home, and changes the URL only with `restored`.
     """
     if not is_allowed_url(url):
         raise DeviceError(
@@ -215,7 +215,7 @@ def _enrol(
                 if (previous is None or is_replacement) and not write_waiting(home, []):
                     home.results.unlink(missing_ok=True)  # Any remaining results may belong to another service.
                 discard_snapshot(home.database)  # It is rewritten after the commit, but that can fail.
-            _finish(home, store, next_sequences.keys(), is_same_device=previous is not None and not is_replacement)
+            _finish(home, store, code, next_sequences.keys(), is_same_device=kept is not None)
     if identity.rotating:
         with closing(HttpClient(StoredSession(home, store, keys, read_identity(store)))) as http:
             Renewer(home, store, keys, http).renew_if_due(threading.Event())
@@ -249,7 +249,7 @@ def _require_invitation(tenant: str, device: str, code: str) -> None:
         raise DeviceError("the home stays with its service", f"A fleet code cannot move it there. {advice}")
 
 
-def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_device: bool) -> None:
+def _finish(home: Home, store: Store, code: str, projects: Collection[str], *, is_same_device: bool) -> None:
     """Erase the previous identity, the attempts, and the conditions that an enrolment may have ended."""
     store.finish_enrolment()
     # Create the lock files in advance, because a full XFS refuses even empty files.
@@ -257,6 +257,8 @@ def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_devi
         if not exists(file):  # Opening it would release this process's lock.
             stamp(file)  # A stamp lies far in the past. The current time would suggest that a receiver runs.
     home.enrolling.unlink(missing_ok=True)
+    with suppress(OSError):  # Without the file, only a repeat of this enrolment fails.
+        replace_private(home.enrolled, _hash_code(code).encode())
     home.attempts.unlink(missing_ok=True)
     for condition in home.conditions.current():
         is_own_project = condition.subject.rpartition(" ")[2] in projects
@@ -297,12 +299,18 @@ def _find_identity(store: Store) -> Identity | None:
 def _is_enrolled(
     home: Home, store: Store, url: str, tenant: str, device: str, code: str, *, restored: bool, is_brief: bool
 ) -> bool:
-    """Whether a fleet code has nothing to do: the home is another device, or its service does not refuse it."""
-    if not code.startswith(FLEET_CODE_PREFIX) or (identity := _find_identity(store)) is None:
+    """Whether a fleet code or the last used code has nothing to do, because the service does not refuse the home.
+
+    A fleet code also has nothing to do if the home is another device.
+    """
+    is_fleet_code, is_last_code = code.startswith(FLEET_CODE_PREFIX), False
+    with suppress(OSError):
+        is_last_code = home.enrolled.read_bytes() == _hash_code(code).encode()
+    if not (is_fleet_code or is_last_code) or (identity := _find_identity(store)) is None:
         return False
     current = (identity.url.rstrip("/"), identity.tenant, identity.device)
     if current != (url.rstrip("/"), tenant, device or identity.device):
-        if restored:
+        if restored or not is_fleet_code:
             return False
         # A boot script must not undo an operator's change, and another name would let a revoked device back in.
         problem = f"this home stays {identity.device} of {identity.tenant} at {identity.url}"
