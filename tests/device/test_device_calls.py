@@ -625,6 +625,18 @@ def test_a_time_limit_that_ends_as_a_thread_starts_keeps_its_error(monkeypatch: 
         system.start_timer(0, has_run.set)
 
 
+def test_a_signal_handlers_key_error_is_not_replaced_as_a_thread_starts(monkeypatch: pytest.MonkeyPatch):
+    error = KeyError("from a signal handler")
+    error.__context__ = OSError("the interrupted code was handling this")
+
+    def interrupt(*_arguments: Any, **_options: Any) -> None:
+        raise error
+
+    monkeypatch.setattr(threading, "_start_joinable_thread", interrupt)
+    with pytest.raises(KeyError, match="from a signal handler"):
+        system.start_timer(0, print)
+
+
 def test_a_closed_connection_may_be_a_rate_limit():
     def close(connection: socket.socket) -> None:
         read_request(connection)

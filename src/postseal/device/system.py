@@ -166,6 +166,8 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
     try:
         timer.start()
     except KeyError as error:
+        if error.args != (timer,):
+            raise
         # `Thread.start` fails in its own cleanup if a signal handler raises as the thread begins.
         raise error.__context__ or error from None
     except RuntimeError as error:
