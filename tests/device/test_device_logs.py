@@ -43,7 +43,7 @@ def test_a_failing_log_handler_does_not_repeat_a_command(
     assert (record.name, record.filename) == ("postseal.device", "commands.py")
 
 
-def test_a_stderr_that_nobody_reads_does_not_stop_a_background_thread(monkeypatch: pytest.MonkeyPatch):
+def test_an_unread_pipe_as_stderr_does_not_stop_a_background_thread(monkeypatch: pytest.MonkeyPatch):
     reading, writing = os.pipe()
     with open(writing, "w") as stderr, open(reading, "rb") as pipe, monkeypatch.context() as patch:  # noqa: PTH123
         patch.setattr(sys, "stderr", stderr)

@@ -87,7 +87,7 @@ def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
 
 
 def _print_unless_blocked(logger: logging.Logger, record: logging.LogRecord) -> bool:
-    """Replace Python's default output, because its stderr may be a pipe that nobody reads.
+    """Replace Python's default output, because its stderr may be an unread pipe.
 
     Returns False, and prints nothing, if the application has a handler for the record.
     """
