@@ -577,7 +577,7 @@ def test_a_device_can_take_a_new_name_after_its_url_is_gone(plane: Plane, home: 
         send(device, 1)
         device._store.write("UPDATE device SET url = 'http://127.0.0.1:1'")
     target = {"url": plane.url, "tenant": plane.tenant, "device": "renamed", "code": plane.invite("renamed")}
-    with pytest.raises(Unreachable, match="--skip-sync"):
+    with pytest.raises(Unreachable, match=r"--skip-sync.*another home.*invite --add-key"):
         enrol(Home(home), **target)
     enrol(Home(home), skip_sync=True, **target)
     assert opened(home).sync().acknowledged == 1

@@ -261,15 +261,19 @@ def test_a_next_credential_that_was_revoked_is_replaced(plane: Plane, device: De
     assert read_identity(device._store).credential != before
 
 
-@pytest.mark.parametrize("cause", ["other projects", "revoked key"])
+@pytest.mark.parametrize("cause", ["other projects", "revoked key", "retired key"])
 def test_a_renewal_that_no_retry_can_fix_asks_for_a_new_code(plane: Plane, tmp_path: Path, opened: Opened, cause: str):
     plane = plane.with_tenant("apollo", "gemini")
     plane.enrol(tmp_path / "home", "sensor")
     device = opened(tmp_path / "home")
     if cause == "other projects":
         plane.enrol(tmp_path / "other", "sensor", "gemini", adds_key=True)
-    else:
+    elif cause == "revoked key":
         plane.revoke_key(device.status().identity.keyid)
+    else:
+        with Device((tmp_path / "home").copy(tmp_path / "copy", preserve_metadata=True)) as copy:
+            copy.rotate_key()
+        plane.query("UPDATE keys SET accept_until = now() WHERE tenant = %s AND state = 'retiring'")
     make_due(device)
     device._workers.renewer.renew_if_due(threading.Event())
     [condition] = [each for each in device.status().conditions if each.subject == "renewal of the credential"]

@@ -386,7 +386,7 @@ def test_a_trial_sends_nothing_to_production(
     if signs:
         production.create_signing_key()
     init = partial(enrol, Home(home), url=production.url, tenant=trial.tenant, device="sensor")
-    with pytest.raises(DeviceError, match=r"may not go to another.*outbox drop"):
+    with pytest.raises(DeviceError, match=r"may not go to another.*outbox drop.*another home.*invite --add-key"):
         init(code=production.invite("sensor"), skip_sync=True)
     assert device.sync().acknowledged == 1
     production.enrol(home, "sensor", adds_key=True)
