@@ -473,6 +473,12 @@ def test_the_console_url_may_have_capitals_and_the_default_port(site: ConsoleSit
         assert Visitor(proxied.url).post("/sign-in", "https://console.example", secret=proxied.link()).status == 303
 
 
+def test_another_address_than_the_console_url_is_explained(site: ConsoleSite, tmp_path: Path):
+    with running_console(site.access, tmp_path, console_url="https://console.example") as proxied:
+        reply = Visitor(proxied.url).post("/sign-in", "https://alias.example", secret=proxied.link())
+    assert (reply.status, "use the address in" in reply.text) == (403, True)
+
+
 def test_a_console_url_without_tls_is_explained(site: ConsoleSite, tmp_path: Path):
     """The browser would drop the cookie, and show the form again without a message."""
     with running_console(site.access, tmp_path, console_url="http://console.example") as proxied:

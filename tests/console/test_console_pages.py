@@ -446,9 +446,17 @@ def test_a_number_field_neither_accepts_nor_suggests_null(text: str):
         forms.read_request(request_type, {"project": "apollo", "destination": "orders", "max_pending": text})
 
 
-def test_json_that_repeats_a_member_is_refused():
-    with pytest.raises(AdminError, match="without repeated members"):
-        forms.read_request(NewKind, {"schema": '{"properties": {"a": {}, "a": {}}}'})
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ('{"properties": {"a": {}, "a": {}}}', "the text repeats a member"),
+        ('{"maximum": 1e999}', "a number is out of range"),
+        ("{maximum: 1}", "expected valid JSON"),
+    ],
+)
+def test_refused_json_names_its_problem(text: str, problem: str):
+    with pytest.raises(AdminError, match=f"schema: {problem}"):
+        forms.read_request(NewKind, {"schema": text})
 
 
 def test_a_slow_list_is_cancelled(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):

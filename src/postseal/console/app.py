@@ -268,7 +268,8 @@ def _require_own_origin(request: Request, console_url: str | None) -> None:
     host, origin = headers.get("host", ""), headers.get("origin", "")
     configured = console_url and console_url.lower().removesuffix(":443")  # As browsers write it.
     if origin not in (f"https://{host}", f"http://{host}", configured):
-        raise Refused(Reason.ROLE_FORBIDDEN, "the form came from another site: behind a proxy, set `console_url`")
+        advice = "use the address in `console_url`" if configured else "behind a proxy, set `console_url`"
+        raise Refused(Reason.ROLE_FORBIDDEN, f"the form came from another site: {advice}")
     if origin.startswith("http://") and not LOOPBACK_HOST.fullmatch(origin.removeprefix("http://")):
         raise Refused(Reason.ROLE_FORBIDDEN, "the console needs HTTPS at this address: use a TLS proxy or a tunnel")
 

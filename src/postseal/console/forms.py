@@ -86,8 +86,12 @@ def _parse_json(text: str) -> Any:
     try:
         check_outer_members(text.encode(), Any)
         return decode_json(text)
-    except ValueError, RecursionError, Refused:
-        raise ValueError('expected JSON without repeated members, such as {"job": 5}') from None
+    except Refused as refused:
+        raise ValueError(refused.detail.replace("the body", "the text")) from None
+    except msgspec.ValidationError:
+        raise ValueError("a number is out of range: use a smaller one, or a string") from None
+    except ValueError, RecursionError:
+        raise ValueError('expected valid JSON, such as {"job": 5}') from None
 
 
 # `Field.parse` must not be used here. It is made for the command line, and may read the file that the text names.
