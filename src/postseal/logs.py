@@ -88,6 +88,9 @@ def _name_library_event(_logger: object, _method: str, fields: EventDict) -> Eve
     """Move a library's text to the field `message`, because `event` must be one of the documented names."""
     if (logger := fields["_record"].name).startswith("postseal"):
         return fields
+    if (info := fields.pop("exc_info", None)) and (error := info[1]):
+        # The error's message may quote a credential or a row, and asyncio repeats it in the later lines of its text.
+        fields = {**fields, **cause_of(error), "event": fields["event"].partition("\n")[0]}
     event = "library_message"  # The test of the documented events looks for this variable.
     return {**fields, "event": event, "logger": logger, "message": fields["event"]}
 

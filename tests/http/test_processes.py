@@ -1,6 +1,7 @@
 """The supervisor and its child processes."""
 
 import asyncio
+import json
 import os
 import resource
 import shutil
@@ -367,3 +368,24 @@ logging.getLogger("postseal").error("failed", exc_info=ValueError("the cause"))
 """
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert ("the cause" in ran.stderr, "Logging error" in ran.stderr) == (True, False)
+
+
+def test_an_unhandled_error_of_a_task_is_logged_without_its_message() -> None:
+    """The message of a database error or of a custom component's error can quote a row or a credential."""
+    program = """
+import asyncio
+from postseal import logs
+
+async def fail():
+    raise ValueError("canary")
+
+async def main():
+    await asyncio.wait([asyncio.create_task(fail())])
+
+logs.configure("info")
+asyncio.run(main())
+"""
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    line = json.loads(ran.stderr)
+    assert (line["message"], line["error"]) == ("Task exception was never retrieved", "ValueError")
+    assert (line["at"][-1].endswith(" fail"), "canary" in ran.stderr) == (True, False)
