@@ -7,7 +7,7 @@ import pytest
 from structlog.testing import CapturingLogger
 
 from postseal.errors import TaskCrashed, Unavailable
-from postseal.tasks import in_background, repeating
+from postseal.tasks import SharedTask, in_background, repeating
 from postseal.threads import run_in_thread
 from until import WAIT_LIMIT_S, until_async
 
@@ -56,3 +56,23 @@ async def test_a_call_at_the_limit_on_threads_says_what_to_do(monkeypatch: pytes
         patched.setattr("threading.Thread.start", Mock(side_effect=RuntimeError("can't start new thread")))
         with pytest.raises(Unavailable, match="ulimit -u"):
             await run_in_thread(print)
+
+
+async def test_shared_work_that_fails_after_its_caller_has_left_is_not_logged(caplog: pytest.LogCaptureFixture):
+    """Python 3.14's `shield` logged the error's traceback and message, which can quote a credential."""
+    started, may_fail = asyncio.Event(), asyncio.Event()
+
+    async def fail() -> None:
+        started.set()
+        await may_fail.wait()
+        raise ValueError("canary")
+
+    shared = SharedTask(fail)
+    caller = asyncio.create_task(shared.run())
+    await started.wait()
+    caller.cancel()
+    await asyncio.wait([caller])
+    may_fail.set()
+    assert shared._task
+    await asyncio.wait([shared._task])
+    assert (repr(shared._task.exception()), caplog.text) == ("ValueError('canary')", "")

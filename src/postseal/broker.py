@@ -212,7 +212,7 @@ async def connect(url: str, *, max_message_bytes: int | None = None, tls: ssl.SS
             )
             winner.set_result(client)  # This raises if another address was faster or the caller has given up.
         except Exception, asyncio.CancelledError:  # noqa: BLE001 - `on_error` has the cause
-            await asyncio.shield(close(client))
+            await asyncio.shield(close(client))  # noqa: TID251 - `close` raises nothing
 
     async def try_server(parts: SplitResult, delay_s: float) -> None:
         await asyncio.sleep(delay_s)

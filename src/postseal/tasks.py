@@ -46,6 +46,16 @@ def start_shared[T](work: Coroutine[object, object, T]) -> asyncio.Task[T]:
     return task
 
 
+async def wait_shared[T](future: asyncio.Future[T]) -> T:
+    """Return the future's result. Cancelling the caller does not cancel the future.
+
+    `asyncio.shield` would log a later failure as an unhandled error, even if another caller handles it.
+    """
+    if not future.done():
+        await asyncio.wait([future])
+    return future.result()
+
+
 class SharedTask[T]:
     """Runs `work` once for all concurrent callers. A caller that is cancelled does not cancel it.
 
@@ -60,7 +70,7 @@ class SharedTask[T]:
         """Start the work unless it is running, and return its result. The work needs its own deadline."""
         if self._task is None or self._task.done():
             self._task = start_shared(self._work())
-        return await asyncio.shield(self._task)
+        return await wait_shared(self._task)
 
     async def stop(self) -> None:
         """Cancel the work if it is running, and wait for its end."""

@@ -37,7 +37,7 @@ from postseal.database.transaction import (
 from postseal.errors import DatabaseBusy, StartupError, Unavailable
 from postseal.limits import FairSemaphore, current_caller, has_connection, metered, pause_if_busy
 from postseal.logs import Throttle
-from postseal.tasks import start_shared
+from postseal.tasks import start_shared, wait_shared
 
 _Rows = dict[str, tuple[Any, ...]]
 
@@ -302,7 +302,7 @@ class _Pool(AsyncConnectionPool[Session]):
 
     async def putconn(self, conn: Session) -> None:
         """Finish even if the caller is cancelled. Otherwise the pool would lose the connection but still count it."""
-        await asyncio.shield(start_shared(super().putconn(conn)))
+        await wait_shared(start_shared(super().putconn(conn)))
 
 
 class Database:
@@ -409,7 +409,7 @@ class Database:
             self._next_lookups[query] = keys, start_shared(self._look_up_all(query, keys, kind))
         keys, finding = self._next_lookups[query]
         keys.add(key)
-        return (await asyncio.shield(finding)).get(key)
+        return (await wait_shared(finding)).get(key)
 
     async def _look_up_all(self, query: LiteralString, keys: set[str], kind: str) -> _Rows:
         def stop_collecting() -> None:

@@ -68,10 +68,11 @@ class ConnectedBlock:
         # A cancelled scope of anyio cancels every await, so a single signal would abandon the handlers.
         with anyio.CancelScope(shield=True) if (anyio := sys.modules.get("anyio")) else nullcontext():
             try:
-                await asyncio.shield(stopped)
+                await asyncio.wait([stopped])
             except asyncio.CancelledError:  # Only a second cancellation abandons the handlers.
                 await stopped
                 raise
+        stopped.result()
 
 
 class Background:

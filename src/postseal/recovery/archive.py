@@ -55,7 +55,7 @@ from postseal.recovery.verify import (
 )
 from postseal.recovery.watchdog import watched
 from postseal.registry.operation import record_event
-from postseal.tasks import start_shared
+from postseal.tasks import start_shared, wait_shared
 from postseal.threads import run_in_thread
 
 PART_ROWS = 100_000
@@ -601,7 +601,7 @@ async def _remove_to_files(cell: Cell, storage: Storage, chosen: dict[str, Any])
             files.callback(backup.write_manifest, unfinished, manifest)
             syncing = start_shared(asyncio.to_thread(files.pop_all().close))  # Syncing must not stop the heartbeats.
         try:
-            await asyncio.shield(syncing)
+            await wait_shared(syncing)
         finally:
             await asyncio.wait([syncing])  # A cancelled run removes the folder, so the thread must end first.
     return part, manifest

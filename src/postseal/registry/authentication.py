@@ -35,7 +35,7 @@ from postseal.database.transaction import DATABASE_DEADLINE_S, Connection
 from postseal.errors import Reason, Refused, TenantFenced, Unavailable
 from postseal.limits import Cache, Quota, Rate, RateLimiter, parse_address, pause_if_busy, peer_key
 from postseal.logs import Throttle
-from postseal.tasks import containing_cancellation, start_shared
+from postseal.tasks import containing_cancellation, start_shared, wait_shared
 from postseal.wire.proofs import parse_credential, parse_signature
 
 BEARER_ADVICE = "send a valid one as `Authorization: Bearer`"
@@ -418,7 +418,7 @@ class Authenticator:
                 del self._verifying[digest]  # A done callback would be too late: a new request could run before it.
 
         if running := self._verifying.get(digest):
-            caller, began_s = await asyncio.shield(running)
+            caller, began_s = await wait_shared(running)
             if caller is None or (caller.role is not Role.OPERATOR and arrived_s < began_s + CACHE_TTL_S):
                 return caller, began_s
             # That verification may have missed a revocation, so this request needs a later one.
@@ -426,7 +426,7 @@ class Authenticator:
         if running is None:
             running = self._verifying[digest] = start_shared(verify_once())
         # Other requests may wait for the result, and cancelling would cost a database connection.
-        return await asyncio.shield(running)
+        return await wait_shared(running)
 
 
 def _other_limit_sets(proven_set: int) -> list[int]:

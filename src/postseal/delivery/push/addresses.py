@@ -23,6 +23,7 @@ from weakref import WeakValueDictionary
 
 from postseal.limits import Cache
 from postseal.process import OUT_OF_RESOURCES
+from postseal.tasks import wait_shared
 
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
@@ -303,7 +304,7 @@ class Resolver:
         if recent and self._is_slow.peek(query):
             return recent
         async with asyncio.timeout(self._timeout_s):
-            return await asyncio.shield(self._running[query])  # Other attempts may wait for the same lookup.
+            return await wait_shared(self._running[query])  # Other attempts may wait for the same lookup.
 
     async def _wait_for_thread(self, query: _Query) -> None:
         """Only the head of a queue watches the running lookups. Waking all attempts would take quadratic time."""
