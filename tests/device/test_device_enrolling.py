@@ -103,11 +103,23 @@ def test_a_refused_code_changes_nothing(plane: Plane, home: Path, device: Device
 
 
 def test_the_refusal_of_a_used_code_says_that_the_home_is_enrolled(plane: Plane, tmp_path: Path):
-    """Only the code of the latest enrolment can be repeated."""
+    """`init` may be killed after the enrolment, but before it records the code."""
     enrol_with(plane, tmp_path, code := plane.invite("sensor"))
-    plane.enrol(tmp_path, "sensor", adds_key=True)
+    Home(tmp_path).enrolled.unlink()
     with pytest.raises(NotEnrolled, match=r"already enrolled as sensor.*nothing more is needed"):
         enrol_with(plane, tmp_path, code)
+
+
+def test_a_used_code_can_be_repeated_until_the_home_becomes_another_device(plane: Plane, tmp_path: Path):
+    """A provisioning script keeps its code after an operator has added a key."""
+    enrol_with(plane, tmp_path, code := plane.invite("sensor"))
+    plane.enrol(tmp_path, "sensor", adds_key=True)
+    keyid = Device.inspect(tmp_path).identity.keyid
+    enrol_with(plane, tmp_path, code)
+    assert Device.inspect(tmp_path).identity.keyid == keyid
+    plane.enrol(tmp_path, "other")
+    with pytest.raises(NotEnrolled):
+        enrol(Home(tmp_path), url=plane.url, tenant=plane.tenant, device="other", code=code)
 
 
 def test_a_repeated_code_fails_if_the_service_refuses_the_device(plane: Plane, tmp_path: Path):

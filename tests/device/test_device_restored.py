@@ -592,6 +592,29 @@ def test_a_fleet_code_enrols_a_device_again_only_if_the_service_has_lost_it(
         assert plane.query("SELECT device FROM keys WHERE tenant = %s") == [(name,)]
 
 
+def test_a_fleet_code_replaces_a_damaged_key_if_the_service_has_lost_the_device(
+    access: Access, running: Running, tmp_path: Path, opened: Opened
+):
+    """Regression: the attempt to recover the credential failed for the key, and so did every boot."""
+    with running(access) as fresh:
+        plane = fresh.with_tenant()
+        code = plane.operate(create_fleet_code, NewFleetCode("kiosks", [PROJECT], 9, 4_000_000_000_000)).code
+    init = partial(
+        enrol, home := Home(tmp_path / "home"), url=plane.url, tenant=plane.tenant, device="kiosk", code=code
+    )
+    with copied(access) as older:
+        with running(access):
+            init()
+            with Device(home.root) as device:
+                sent = send(device, 1, 2)
+        [key_file] = home.keys.iterdir()
+        key_file.write_bytes(b"")
+        with running(older):
+            init()
+            (device := opened(home.root)).sync()
+            require_once(replace(plane, access=older), device, "kiosk", sent)
+
+
 def test_recovery_keeps_the_key_until_it_has_the_lock(device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0)
     keyid = device.status().identity.keyid

@@ -75,6 +75,7 @@ OUTAGE_WAIT_S = 300.0  # A failed first connection is not repeated, because the 
 CHECK_WAIT_S = 10.0  # The longest wait for a request that only checks an enrolled home. A boot may wait for it.
 READ_REPEATS = 5
 READ_REPEATS_S = 10.0  # A read that still fails after this long is repeated only in an outage or a rate limit.
+MAX_USED_CODES = 100
 MAX_UNREAD_STREAMS = 3  # After this many failures, the known streams are skipped, so that timeouts do not add up.
 # Enrolling the same device does not end these conditions. With these codes, the subject ends with a project's name.
 LASTING_CODES = ("handler_failed", "handler_died", "handler_hangs", "program_running", "delivery_invalid")
@@ -110,7 +111,7 @@ def enrol(
     `restored` states that `url` serves this device's own tenant, even if it was created again after a restore. The
     device then keeps all its events and sends them there. The names of the tenant and the device must stay the same.
 
-    Repeating the last successful call changes nothing, unless the service refuses the home's credential. The call then
+    Repeating a successful call changes nothing, unless the service refuses the home's credential. The call then
     asks for the same name again. That succeeds only if a restored service lacks the device.
     A fleet code gives an empty `device` a random name. It never changes the tenant, the name or the service of an
     enrolled home, and changes the URL only with `restored`.
@@ -258,7 +259,8 @@ def _finish(home: Home, store: Store, code: str, projects: Collection[str], *, i
             stamp(file)  # A stamp lies far in the past. The current time would suggest that a receiver runs.
     home.enrolling.unlink(missing_ok=True)
     with suppress(OSError):  # Without the file, only a repeat of this enrolment fails.
-        replace_private(home.enrolled, _hash_code(code).encode())
+        earlier = _read_used_codes(home) if is_same_device else []
+        replace_private(home.enrolled, b" ".join([*earlier, _hash_code(code).encode()][-MAX_USED_CODES:]))
     home.attempts.unlink(missing_ok=True)
     for condition in home.conditions.current():
         is_own_project = condition.subject.rpartition(" ")[2] in projects
@@ -296,17 +298,22 @@ def _find_identity(store: Store) -> Identity | None:
     return None
 
 
+def _read_used_codes(home: Home) -> list[bytes]:
+    """Return the hashes of the codes that have enrolled this device, oldest first."""
+    with suppress(OSError):
+        return home.enrolled.read_bytes().split()
+    return []
+
+
 def _is_enrolled(
     home: Home, store: Store, url: str, tenant: str, device: str, code: str, *, restored: bool, is_brief: bool
 ) -> bool:
-    """Whether a fleet code or the last used code has nothing to do, because the service does not refuse the home.
+    """Whether a fleet code or a used code has nothing to do, because the service does not refuse the home.
 
     A fleet code also has nothing to do if the home is another device.
     """
-    is_fleet_code, is_last_code = code.startswith(FLEET_CODE_PREFIX), False
-    with suppress(OSError):
-        is_last_code = home.enrolled.read_bytes() == _hash_code(code).encode()
-    if not (is_fleet_code or is_last_code) or (identity := _find_identity(store)) is None:
+    is_fleet_code, is_used = code.startswith(FLEET_CODE_PREFIX), _hash_code(code).encode() in _read_used_codes(home)
+    if not (is_fleet_code or is_used) or (identity := _find_identity(store)) is None:
         return False
     current = (identity.url.rstrip("/"), identity.tenant, identity.device)
     if current != (url.rstrip("/"), tenant, device or identity.device):
@@ -320,7 +327,7 @@ def _is_enrolled(
         if identity.tenant != tenant:  # After a success, the application would send its events to the wrong tenant.
             raise DeviceError(problem, advice)
         if device in ("", identity.device):
-            advice += " If the same service was restored at the new URL, add --restored: all events then go there."
+            advice += " If a restore at the new URL has lost this device, add --restored: all events then go there."
         log.warning("%s. %s", problem, advice)
         return True
     session = StoredSession(home, store, KeyStore(home), identity)
@@ -328,7 +335,7 @@ def _is_enrolled(
         _ask_within(CHECK_WAIT_S if is_brief else None, session, lambda http: http.get("/v1/device/kinds"))
     except IdentityChanged:  # After a change by another process, `enrol` asks again.
         return False
-    except NotEnrolled as error:
+    except (NotEnrolled, KeyUnusable) as error:  # The check needs the key only to replace a refused credential.
         # `init` does not sync after this check, so record the refusal here. The next successful report clears it.
         home.conditions.report("reporting", error.code, error.problem, error.advice)
         return False

@@ -67,7 +67,7 @@ class Home:
         self.keys = self.root / "keys"
         self.keyring = self.root / "keyring"  # Exists if the private keys are in the system's keyring.
         self.enrolling = self.root / "enrolling"  # Exists while an enrolment is unfinished.
-        self.enrolled = self.root / "enrolled"  # The hash of the code of the last finished enrolment.
+        self.enrolled = self.root / "enrolled"  # The hashes of the codes that have enrolled this device.
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.settlements = self.root / "settlements"  # Unconfirmed settlements, for the next receiver.
