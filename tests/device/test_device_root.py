@@ -67,6 +67,25 @@ sys.exit("the command has not switched")
     subprocess.run([sys.executable, "-c", program], env=os.environ | {variable: "nats://127.0.0.1:1"}, check=True)
 
 
+def test_commands_work_if_the_owner_cannot_read_the_standard_library(plane: Plane, foreign_home: Path):
+    """Regression: on Python 3.15, `Path.glob` imports a module on its first call."""
+    program = """
+import os, sys
+from postseal import cli
+def switch(uid, geteuid=os.geteuid, setuid=os.setuid):
+    os.geteuid = geteuid
+    sys.path.clear()
+    setuid(uid)
+os.geteuid, os.setuid = lambda: 0, switch
+cli.main()
+"""
+    plane.deliver("sensor")
+    for words in ("status", "receive --exec true", "rotate-key", "sync", "outbox list"):
+        command = [sys.executable, "-c", program, "device", *words.split(), "--home", foreign_home]
+        done = subprocess.run(command, check=False, capture_output=True, text=True)
+        assert (done.returncode, done.stderr) == (0, ""), words
+
+
 @pytest.mark.parametrize("way", ["root's folder", "another group's folder", "link"])
 def test_a_command_remains_root_if_the_owner_cannot_reach_the_home(foreign_home: Path, way: str):
     (closed := foreign_home.with_name("closed")).mkdir(0o750)

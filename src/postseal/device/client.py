@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from importlib import import_module
 from numbers import Real
 from pathlib import Path
 from typing import Any, Final, NoReturn, Self, cast
@@ -527,5 +528,6 @@ def load_lazy_modules() -> None:
     """
     read_version()
     traceback.format_exception(Exception())
+    import_module("glob")  # From Python 3.15, `Path.glob` imports it on the first call.
     for encoding in ("ascii", "idna", "punycode", "utf-8-sig"):
         codecs.lookup(encoding)
