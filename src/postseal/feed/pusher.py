@@ -256,13 +256,17 @@ class Pusher:
             settle, lease=lease, result=result, items=len(positions), reached=reached, is_counted=is_counted
         )
         pause_ends_s = asyncio.get_running_loop().time() + min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
-        is_failing = await self._end_lease(record, tenant, max(lease_ends_s, pause_ends_s))
-        path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
+        self._report(lease, result, is_failing=await self._end_lease(record, tenant, max(lease_ends_s, pause_ends_s)))
+        return True
+
+    def _report(self, lease: WebhookLease, result: AttemptResult, *, is_failing: bool | None) -> None:
+        """Log a change of the webhook's state. `is_failing` is the result of `settle`."""
+        path = f"{lease.tenant}/{lease.project}/subscription/{lease.subscription}"
+        is_paused = result.throttled or (result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and result.retry_after_s)
         if is_failing not in (None, lease.was_failing):
             self._reports.add("failing" if is_failing else "recovered", path, result.code)
-        elif result.throttled and is_failing is False:
+        elif is_paused and not is_failing:
             self._reports.add("paused", path, result.code)
-        return True
 
     async def _end_lease[T](self, work: Callable[[Connection], Awaitable[T]], tenant: str, until_s: float) -> T:
         """Retry `work` until `until_s`. Giving up would leave the webhook leased, and forget a `Retry-After`."""

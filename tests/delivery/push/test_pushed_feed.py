@@ -558,8 +558,10 @@ async def test_a_late_failure_of_the_previous_url_is_not_recorded(project: Proje
 async def test_a_pause_after_a_413_shows_its_cause(project: Project):
     async with receiving(response(413, "Retry-After: 600")) as receiver:
         await project.create(receiver)
-        assert [await project.pusher.once() for _ in range(2)] == [1, 0]
+        with capture_logs() as logged:
+            assert [await project.pusher.once() for _ in range(2)] == [1, 0]
     assert (await project.status()).last_status == 413
+    assert [line["event"] for line in logged if "examples" in line] == ["destinations_paused"]
 
 
 @pytest.mark.parametrize("refusal", [response(413), response(413, "Retry-After: 5")])
