@@ -245,7 +245,7 @@ async def change_webhook(operator: Operator, request: WebhookChange) -> None:
     show="webhook {subscription} is due now",
 )
 async def send_webhook_now(operator: Operator, request: SubscriptionName) -> None:
-    """Retry a webhook now, and restart its backoff."""
+    """Retry a webhook now, and restart its backoff. After a worker has crashed, its lease must end first."""
     await operator.execute(RETRY_NOW, stream=await _lock(operator, request), url=None)
     await operator.audit("webhook.send-now", request.project, subscription=request.subscription)
 

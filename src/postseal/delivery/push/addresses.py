@@ -252,7 +252,8 @@ class Resolver:
         if vetted.allowed:
             return vetted.allowed
         raise AddressRefused(
-            f"The address {vetted.first} is not allowed. Allow it with allowed_cidrs, unless denied_cidrs has it."
+            f"The address {vetted.first} is not allowed. Check the URL. "
+            "If all tenants may reach that address, add it to allowed_cidrs, unless denied_cidrs has it."
         )
 
     def close(self) -> None:
