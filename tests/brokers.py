@@ -37,7 +37,7 @@ class Broker:
         self.config.write_text(f"""
             listen: "127.0.0.1:{self.port}"
             max_payload: 2MB
-            jetstream {{ store_dir: "{folder}", max_file_store: 1GB }}
+            jetstream {{ store_dir: "{folder}", max_file_store: 8GB }}
             authorization {{ timeout: 60 }}
             {CONFIGURATION}""")
 

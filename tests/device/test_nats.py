@@ -276,14 +276,6 @@ async def test_documented_limits_confine_a_tenant_to_its_own_verdicts(plane: Pla
         assert broker.send_raw("device", b"") == b"PONG\r\n"
 
 
-async def test_documented_accounts_replace_a_publishers_reply_subject(broker: Broker, client: Client):
-    """An overloaded broker reports errors to the reply subject. They filled another tenant's stream of deliveries."""
-    messages = await client.subscribe(ACME)
-    await client.jetstream().account_info()  # The round trip confirms the subscription.
-    broker.send_raw("acme", b"PUB %b postseal.deliveries.other.apollo.orders 1\r\nx\r\n" % ACME.encode())
-    assert (await messages.next_msg(WAIT_LIMIT_S)).reply.startswith("_R_.")
-
-
 async def test_only_the_status_of_a_header_is_parsed(broker: Broker, client: Client):
     """Thousands of header lines stalled the event loop, and a reply subject that is not UTF-8 stopped the reader."""
     messages, header = await client.subscribe("inbox"), b"NATS/1.0 100 x\r\n" + b"a: b\r\n" * 10_000 + b"\r\n"

@@ -243,8 +243,8 @@ async def ensure_consumer(client: Client) -> None:
 
     Without `no_ack`, the broker would acknowledge to a subject that the publisher chooses, ignoring permissions.
     The publisher could choose a subject of the JetStream API, for example to purge a tenant's deliveries.
-    As of nats-server 2.15, `no_ack` does not cover a full ingest queue, or duplicates in a replicated stream.
-    The accounts in docs/nats.md therefore also replace the publisher's reply subject.
+    A stream with several replicas acknowledges duplicates even with `no_ack`, as of nats-server 2.15.
+    A full ingest queue reports errors to that subject regardless, so deliveries belong in another account.
     """
     from nats.js import api, errors  # noqa: PLC0415 - the library is optional
 

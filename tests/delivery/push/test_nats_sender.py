@@ -24,6 +24,7 @@ from postseal import broker as connections
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.push.secrets import Scheme, for_receiver, make_secret
+from postseal.errors import StartupError
 from postseal.rules.delivery import Code
 from postseal.settings import Settings
 from until import WAIT_LIMIT_S, until, until_async
@@ -75,6 +76,29 @@ async def test_tenant_reaches_only_its_own_stream(broker: Broker, client: Client
         1,
         0,
     ]
+
+
+async def test_documented_accounts_keep_deliveries_out_of_the_reach_of_devices(broker: Broker, client: Client):
+    """Regression: a device made the broker write errors and traces to another tenant's stream in the same account."""
+    stream, subject = "POSTSEAL_DELIVERIES_acme", "postseal.deliveries.acme.apollo.orders"
+    settings = Settings(nats_url=broker.url, nats_deliveries_url=broker.url.replace("service", "worker"))
+    async with (
+        await connections.connect(broker.url.replace("service", "acme-receiver")) as receiver,
+        configured_sender(settings, 1) as sender,
+    ):
+        await receiver.jetstream().add_stream(name=stream, subjects=[subject])
+        for target in (subject, f"$JS.API.STREAM.DELETE.{stream}"):  # A device can reach the subjects of this account.
+            await client.publish(target, reply="ignored")
+        await client.jetstream().account_info()  # The round trip follows both messages.
+        assert (await sender.send(push("acme"))).delivered
+        assert (await receiver.jetstream().stream_info(stream)).state.messages == 1
+
+
+async def test_errors_name_the_setting_that_deliveries_use(broker: Broker):
+    with pytest.raises(StartupError, match="setting nats_deliveries_url"):
+        configured_sender(Settings(nats_url=broker.url, nats_deliveries_url="http://host"), 1)
+    async with configured_sender(Settings(nats_deliveries_url=broker.url.replace("secret", "wrong")), 1) as sender:
+        assert "password in nats_deliveries_url" in str((await sender.send(push("acme"))).advice)
 
 
 async def test_sender_reports_failures_that_a_smaller_batch_may_avoid(broker: Broker, client: Client):

@@ -80,8 +80,8 @@ class NatsSender:
     These connections count towards the limits of the HTTP pool.
     """
 
-    def __init__(self, url: str, http: HttpSender, timeout_s: float) -> None:
-        self._url, self._http, self._timeout_s = url, http, timeout_s
+    def __init__(self, url: str, setting: str, http: HttpSender, timeout_s: float) -> None:
+        self._url, self._setting, self._http, self._timeout_s = url, setting, http, timeout_s
         self._tls = create_client_context()  # A context for each connection would block the event loop.
         self._connections: dict[str, _Connection] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -105,7 +105,7 @@ class NatsSender:
             async with asyncio.timeout(self._timeout_s), self._using(request.tenant) as client:
                 result = await self._publish(client, request, target[1])
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
-            advice = f"NATS cannot be used, because {broker.describe(error)}."
+            advice = f"NATS cannot be used, because {broker.describe(error)}.".replace("nats_url", self._setting)
             code = Code.SEND_TIMEOUT if client and isinstance(error, TimeoutError) else Code.CONNECT_FAILED
             result = AttemptResult(code, ours=True, advice=advice)
         self._http.log_advice(request, result)
@@ -178,12 +178,13 @@ class NatsSender:
 
 
 def configured_sender(settings: Settings, max_connections: int) -> HttpSender | NatsSender:
-    """Build the sender for HTTP, and for NATS if `nats_url` is set. Raises StartupError."""
-    http = http_sender(settings, max_connections)
-    if settings.nats_url is None:
-        return http
-    try:
-        broker.check_url(settings.nats_url)
-    except ValueError as error:
-        raise StartupError(f"setting nats_url cannot be used: {error}") from None
-    return NatsSender(settings.nats_url, http, settings.send_timeout_s)
+    """Build the sender for HTTP, and for NATS if it is configured. Raises StartupError for an invalid NATS URL."""
+    sender = http = http_sender(settings, max_connections)
+    for setting in ("nats_url", "nats_deliveries_url"):  # The later one wins.
+        if (url := getattr(settings, setting)) is not None:
+            try:
+                broker.check_url(url)
+            except ValueError as error:
+                raise StartupError(f"setting {setting} cannot be used: {error}") from None
+            sender = NatsSender(url, setting, http, settings.send_timeout_s)
+    return sender
