@@ -33,7 +33,7 @@ from postseal.device.client import load_lazy_modules
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.identity import Identity, read_identity
 from postseal.device.keys import KeyStore
-from postseal.device.logs import log, name_projects
+from postseal.device.logs import name_projects
 from postseal.device.network.http import HttpClient, Session, is_allowed_url
 from postseal.device.receiving.claims import MAX_WAIT_S
 from postseal.device.receiving.commands import Handler
@@ -467,7 +467,7 @@ class _Receiver(Device):
         self._on_slow = connect if args.exec and not args.follow else None
         super().__init__(args.home)
         if self._home.is_locked("receiving"):
-            log.info("waiting for another process that is receiving this device's commands")
+            say("waiting for another process that is receiving this device's commands")
 
     def _create_workers(self) -> Any:
         workers = super()._create_workers()
