@@ -405,14 +405,18 @@ def test_a_valid_lease_keeps_its_success_after_the_expiry(access: Access):
     assert orders.rows("state", "settlements") == [("delivered",)]
 
 
-def test_a_bulk_cancel_does_not_record_an_attempt_in_flight_as_expired(access: Access):
+@pytest.mark.parametrize(("lease_left", "count", "state"), [("1 hour", 1, "cancelled"), ("-1 s", 0, "expired")])
+def test_a_bulk_cancel_ends_an_expired_delivery_according_to_its_lease(
+    access: Access, lease_left: str, count: int, state: str
+):
     orders = new_recipient(access)
     orders.publish()
     orders.lease()
-    orders.as_owner("UPDATE queue SET expires_at = now() - interval '1 s', due_at = now() + interval '1 hour'")
+    update = "UPDATE queue SET expires_at = now() - interval '1 s', due_at = now() + interval 'LEFT'"
+    orders.as_owner(update.replace("LEFT", lease_left))
     result = run_operation(access, cancel_all, PendingDeliveries())
-    assert (result.cancelled, result.in_flight) == (1, 1)
-    assert orders.rows("state", "settlements") == [("cancelled",)]
+    assert (result.cancelled, result.in_flight) == (count, count)
+    assert orders.rows("state", "settlements") == [(state,)]
 
 
 def test_other_tenants_and_projects_cannot_cancel(access: Access):

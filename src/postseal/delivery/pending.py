@@ -358,11 +358,14 @@ IS_WAITING: LiteralString = """
     q.due_at > clock_timestamp() OR q.schedule_attempt < q.attempt - (q.stage = 'leased')::integer
     OR (SELECT h.paused_until IS NOT NULL FROM destination_health h WHERE h.tenant = a.tenant AND h.stream = a.stream)
 )""".replace("{has_code}", _HAS_CODE)
+_IS_EXPIRED: LiteralString = (
+    "q.expires_at <= clock_timestamp() IS TRUE AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp())"
+)
 # LIMIT counts rows after locking them, so a short batch means that the spans have no further match. The rows are
 # locked in the order of the spans.
 _FOUND: LiteralString = """
 WITH found AS MATERIALIZED (
-    SELECT q.*
+    SELECT q.*, {is_expired} AS is_expired
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(after)s::bigint[], %(sequence)s::bigint[])
          AS a (tenant, stream, after, through)
     CROSS JOIN LATERAL (
@@ -372,11 +375,10 @@ WITH found AS MATERIALIZED (
         ORDER BY q.sequence LIMIT %(rows)s FOR NO KEY UPDATE
     ) AS q
     LIMIT %(rows)s
-)"""
+)""".replace("{is_expired}", _IS_EXPIRED)
 _SELECT_STEP: LiteralString = """
-SELECT count(*), (max(ARRAY[stream, sequence]))[2], count(*) FILTER (WHERE stage = 'leased'),
-       coalesce(array_agg(stream), '{}'),
-       count(*) FILTER (WHERE stage <> 'leased' AND expires_at <= statement_timestamp())
+SELECT count(*), (max(ARRAY[stream, sequence]))[2], count(*) FILTER (WHERE stage = 'leased' AND NOT is_expired),
+       coalesce(array_agg(stream), '{}'), count(*) FILTER (WHERE is_expired)
 FROM found
 """
 # The retry schedule restarts with its short delays, so the attempts used so far are refunded. Otherwise the retries
@@ -453,22 +455,15 @@ async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow
     return DueNow(sum(step.changed for step in steps))
 
 
-_IS_EXPIRED: LiteralString = (
-    "q.expires_at <= clock_timestamp() IS TRUE AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp())"
-)
-_END: LiteralString = (
-    """{found}, ended AS (
+_END: LiteralString = """{found}, ended AS (
     DELETE FROM queue q USING found f
     WHERE q.tenant = ANY (ARRAY[f.tenant]) AND q.stream = f.stream AND q.sequence = f.sequence
 ), settled AS (
     INSERT INTO settlements (tenant, stream, sequence, state, attempt, attempt_limit)
-    SELECT tenant, stream, sequence, CASE WHEN {is_expired} THEN 'expired' ELSE 'cancelled' END, attempt, attempt_limit
-    FROM found q
+    SELECT tenant, stream, sequence, CASE WHEN is_expired THEN 'expired' ELSE 'cancelled' END, attempt, attempt_limit
+    FROM found
 ), {count_settled}
-{step}""".replace("{count_settled}", COUNT_SETTLED.format(rows="found"))
-    .replace("{step}", _SELECT_STEP)
-    .replace("{is_expired}", _IS_EXPIRED)
-)
+{step}""".replace("{count_settled}", COUNT_SETTLED.format(rows="found")).replace("{step}", _SELECT_STEP)
 CANCEL: LiteralString = _END.replace("{found}", _FOUND.format(matches=_HAS_CODE))
 
 
@@ -561,11 +556,11 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
 
 _LISTED: LiteralString = """
 WITH found AS MATERIALIZED (
-    SELECT q.* FROM {keys}
+    SELECT q.*, {is_expired} AS is_expired FROM {keys}
     JOIN queue q ON q.tenant = ANY (ARRAY[a.tenant]) AND q.stream = a.stream AND q.sequence = a.sequence
     WHERE {condition}
     ORDER BY a.stream, a.sequence FOR UPDATE OF q {wait}
-)""".replace("{keys}", LISTED_KEYS)
+)""".replace("{keys}", LISTED_KEYS).replace("{is_expired}", _IS_EXPIRED)
 CANCEL_LISTED: LiteralString = _END.replace("{found}", _LISTED.format(condition="true", wait=""))
 # The lease is checked again under the row lock, because its holder may have renewed it.
 EXPIRE_LISTED: LiteralString = _END.replace("{found}", _LISTED.format(condition=_IS_EXPIRED, wait="SKIP LOCKED"))
