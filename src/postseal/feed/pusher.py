@@ -262,10 +262,10 @@ class Pusher:
     def _report(self, lease: WebhookLease, result: AttemptResult, *, is_failing: bool | None) -> None:
         """Log a change of the webhook's state. `is_failing` is the result of `settle`."""
         path = f"{lease.tenant}/{lease.project}/subscription/{lease.subscription}"
-        is_paused = result.throttled or (result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and result.retry_after_s)
+        waits_after_413 = result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and result.retry_after_s
         if is_failing not in (None, lease.was_failing):
             self._reports.add("failing" if is_failing else "recovered", path, result.code)
-        elif is_paused and not is_failing:
+        elif (result.throttled and is_failing is False) or (waits_after_413 and not is_failing):
             self._reports.add("paused", path, result.code)
 
     async def _end_lease[T](self, work: Callable[[Connection], Awaitable[T]], tenant: str, until_s: float) -> T:
