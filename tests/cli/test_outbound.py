@@ -228,7 +228,7 @@ def test_commands_say_that_a_destination_is_disabled(outbound: Cli, monkeypatch:
 
 def test_a_test_of_a_nats_destination_names_the_missing_setting(outbound: Cli) -> None:
     outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", "nats:orders")
-    assert "Set nats_url" in outbound("destination", "test", "acme", "apollo", "orders").err
+    assert "Set nats_deliveries_url" in outbound("destination", "test", "acme", "apollo", "orders").err
 
 
 def enqueued(outbound: Cli, *options: object) -> dict[str, Any]:
@@ -361,7 +361,7 @@ def test_the_advice_for_a_nats_destination_is_about_the_broker(
     assert "allowed_cidrs" in outbound("delivery", "show", "acme", dead).text
     with as_owner(access) as owner:
         owner.execute("UPDATE destinations SET url = 'nats:orders' WHERE stream = %s", [destination.stream])
-    assert "set nats_url" in outbound("delivery", "show", "acme", dead).text
+    assert "set nats_deliveries_url" in outbound("delivery", "show", "acme", dead).text
 
 
 def test_the_advice_does_not_use_the_status_of_an_earlier_attempt(

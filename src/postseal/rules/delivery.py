@@ -88,7 +88,7 @@ ADVICE_BY_STATUS: Final = {
 }
 _NOT_PUBLISHED = "the broker did not store the message: the log event `attempt_failed` names the cause"
 NATS_ADVICE: Final[dict[str, str]] = {
-    Code.ADDRESS_REFUSED: "the worker has no broker: set nats_url, and restart the worker",
+    Code.ADDRESS_REFUSED: "the worker has no broker: set nats_deliveries_url, and restart the worker",
     Code.STATUS_4XX: "the message is too large: raise the broker's max_payload, or the stream's max_msg_size",
     **dict.fromkeys((Code.CONNECT_FAILED, Code.SEND_TIMEOUT, Code.STATUS_5XX), _NOT_PUBLISHED),
 }

@@ -121,7 +121,7 @@ async def test_sender_logs_a_missing_stream_once_for_each_tenant(broker: Broker)
             for tenant in "aab":
                 await sender.send(push(tenant))
     assert [(line["event"], line["tenant"]) for line in logged] == [("attempt_failed", each) for each in "ab"]
-    assert re.search("no stream POSTSEAL_DELIVERIES_a.*the user in nats_url", logged[0]["advice"])
+    assert re.search("no stream POSTSEAL_DELIVERIES_a.*check nats_deliveries_url", logged[0]["advice"])
 
 
 async def test_sender_names_both_size_limits(broker: Broker, client: Client):

@@ -164,7 +164,7 @@ class NatsSender:
             advice = (
                 f"JetStream is unavailable, or has no stream {stream} with the subjects {prefix}.>. "
                 "Check that the stream exists and has a leader, and that the broker and the account have room. "
-                f"Also check that the user in {self._setting} can reach the stream's account."
+                "If the stream is in another account, check nats_deliveries_url and the imports of its account."
             )
             return AttemptResult(Code.STATUS_5XX, ours=True, advice=advice)
         # A cluster on nats-server 2.10 remembers the id of a message that it has refused. The cluster acknowledges
