@@ -18,6 +18,7 @@ import psycopg
 import pytest
 from raw_http import get, post, request
 from served import Site, running_site
+from structlog.contextvars import merge_contextvars
 from structlog.testing import capture_logs
 
 from disks import in_own_namespace, mounted
@@ -320,9 +321,11 @@ def test_damaged_data_is_logged_with_advice_and_keeps_the_process_ready(site: Si
 def test_a_repeated_bug_is_logged_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postseal.logs._repeated_errors", Throttle(86_400))
     monkeypatch.setattr("postseal.http.app.Health", lambda _status: 1 / 0)
-    with capture_logs() as logged:
-        assert [site.ask(get("/healthz")).status for _ in range(2)] == [503, 503]
-    assert [line["event"] for line in logged].count("unexpected error") == 1
+    with capture_logs([merge_contextvars]) as logged:
+        first, second = (site.ask(get("/healthz")) for _ in range(2))
+    assert (first.status, second.status) == (503, 503)
+    ids = [line["correlation_id"] for line in logged if line["event"] == "unexpected error"]
+    assert ids == [first.document["correlationId"]]
 
 
 def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> None:

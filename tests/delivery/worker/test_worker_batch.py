@@ -25,6 +25,7 @@ from queueing import (
     stages,
     time_out_batches,
 )
+from structlog.contextvars import merge_contextvars
 from structlog.testing import capture_logs
 
 from fleet import as_owner
@@ -298,7 +299,7 @@ async def test_a_delivery_that_cannot_be_signed_waits_alone_and_costs_no_attempt
     sql(access, "UPDATE payloads SET keyid = 'canary-é'")
     others = make_destination(access, queued=3), make_destination(access, tenant="globex", queued=3)
     one = batch_worker(database, at_once())
-    with capture_logs() as logs:
+    with capture_logs([merge_contextvars]) as logs:
         while await one.run_once():
             pass
     assert (one.totals, one.in_flight) == (Counts(claimed=8, delivered=6, released=2), 0)
@@ -306,6 +307,7 @@ async def test_a_delivery_that_cannot_be_signed_waits_alone_and_costs_no_attempt
     row = row_of(access, 1)
     assert (row["attempt"], row["attempt_limit"], row["code"], row["waits"]) == (1, 2, Code.SENDER_FAILED, True)
     assert [entry["event"] for entry in logs] == ["sender_failed", "destinations_failing"]
+    assert "delivery" in logs[0]
     assert "canary" not in str(logs)
 
 
