@@ -122,11 +122,11 @@ def test_a_used_code_can_be_repeated_until_the_home_becomes_another_device(plane
         enrol(Home(tmp_path), url=plane.url, tenant=plane.tenant, device="other", code=code)
 
 
-def test_a_repeated_code_fails_if_the_service_refuses_the_device(plane: Plane, tmp_path: Path):
+def test_a_repeated_code_fails_if_the_service_refuses_the_credential(plane: Plane, tmp_path: Path):
     enrol_with(plane, tmp_path, code := plane.invite("sensor"))
     enrol_with(plane, tmp_path, code)
     with Device(tmp_path) as device:
-        plane.revoke_key(device.status().identity.keyid)
+        plane.revoke_key(device.status().identity.keyid)  # Otherwise the key might recover the credential.
         device._store.write("UPDATE device SET credential = ?", generate_credential().reveal())
     with pytest.raises(NotEnrolled, match="ask an operator for a new code"):
         enrol_with(plane, tmp_path, code)
