@@ -102,7 +102,7 @@ def test_hostile_input_is_shown_as_text(page: Page, sample: Tenant):
     for label in ("Destination", "Data"):
         dialog.get_by_label(label).fill(HOSTILE)
     dialog.get_by_role("button").click()
-    expect(dialog.get_by_role("alert")).to_contain_text("Data: expected JSON")
+    expect(dialog.get_by_role("alert")).to_contain_text("Data: expected valid JSON")
     expect(dialog.get_by_label("Data")).to_have_value(HOSTILE)
     assert page.locator("#injected").count() == 0
     check_accessibility(page)
