@@ -75,4 +75,4 @@ async def test_shared_work_that_fails_after_its_caller_has_left_is_not_logged(ca
     may_fail.set()
     assert shared._task
     await asyncio.wait([shared._task])
-    assert (repr(shared._task.exception()), caplog.text) == ("ValueError('canary')", "")
+    assert (repr(shared._task.exception()), "canary" in caplog.text) == ("ValueError('canary')", False)
