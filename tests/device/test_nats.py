@@ -33,7 +33,7 @@ from ports import free_port
 from postseal import broker as connections
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery.destinations import NewDestination, create_destination
+from postseal.delivery.destinations import NewDestination, create_destination, require_valid_url
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.push.secrets import Verifier, load_deployment_key
 from postseal.device import Device, Unreachable
@@ -706,6 +706,13 @@ def test_invalid_urls_are_refused(service: Plane, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setitem(sys.modules, "nats", None)
     with pytest.raises(StartupError, match=r"pip install '\.\[nats\]'"):
         configured_sender(Settings(nats_url="nats://host"), 1)
+
+
+def test_a_remote_operator_can_use_a_nats_url_only_if_the_service_has_a_broker():
+    for settings in (Settings(nats_url="nats://host"), Settings(nats_deliveries_url="nats://host")):
+        require_valid_url(Mock(settings=settings, is_local=False), "nats:orders")
+    with pytest.raises(AdminError, match="does not use NATS"):
+        require_valid_url(Mock(settings=Settings(), is_local=False), "nats:orders")
 
 
 @pytest.mark.parametrize(("url", "advice"), [("nats://a:c4/nary@host", "nats://HOST"), ("nats://host", "pip install")])

@@ -94,9 +94,11 @@ async def test_documented_accounts_keep_deliveries_out_of_the_reach_of_devices(b
         assert (await receiver.jetstream().stream_info(stream)).state.messages == 1
 
 
-async def test_errors_name_the_setting_that_deliveries_use(broker: Broker):
+async def test_errors_name_the_faulty_setting(broker: Broker):
     with pytest.raises(StartupError, match="setting nats_deliveries_url"):
         configured_sender(Settings(nats_url=broker.url, nats_deliveries_url="http://host"), 1)
+    with pytest.raises(StartupError, match="setting nats_url"):
+        configured_sender(Settings(nats_url="http://host", nats_deliveries_url=broker.url), 1)
     async with configured_sender(Settings(nats_deliveries_url=broker.url.replace("secret", "wrong")), 1) as sender:
         assert "password in nats_deliveries_url" in str((await sender.send(push("acme"))).advice)
 

@@ -180,12 +180,13 @@ class NatsSender:
 
 def configured_sender(settings: Settings, max_connections: int) -> HttpSender | NatsSender:
     """Build the sender for HTTP, and for NATS if it is configured. Raises StartupError for an invalid NATS URL."""
-    sender = http = http_sender(settings, max_connections)
-    for setting in ("nats_url", "nats_deliveries_url"):  # The later one wins.
-        if (url := getattr(settings, setting)) is not None:
-            try:
+    http = http_sender(settings, max_connections)
+    urls = {"nats_url": settings.nats_url, "nats_deliveries_url": settings.nats_deliveries_url}
+    for setting, url in urls.items():
+        try:
+            if url is not None:
                 broker.check_url(url)
-            except ValueError as error:
-                raise StartupError(f"setting {setting} cannot be used: {error}") from None
-            sender = NatsSender(url, setting, http, settings.send_timeout_s)
-    return sender
+        except ValueError as error:
+            raise StartupError(f"setting {setting} cannot be used: {error}") from None
+    setting = "nats_deliveries_url" if settings.nats_deliveries_url else "nats_url"
+    return NatsSender(url, setting, http, settings.send_timeout_s) if (url := urls[setting]) else http
