@@ -46,7 +46,7 @@ class Code(StrEnum):
 
 ADVICE: Final[dict[str, str]] = {
     Code.DNS_FAILED: "the host name was not found: check the URL, and DNS on the sending machine",
-    Code.ADDRESS_REFUSED: "its address is not allowed; if the address is correct, add it to allowed_cidrs",
+    Code.ADDRESS_REFUSED: "its address is not allowed; if all tenants may reach it, add it to allowed_cidrs",
     Code.CONNECT_TIMEOUT: "the connection or its TLS handshake timed out: check the URL, firewalls and the receiver",
     Code.CONNECT_FAILED: "check the URL, any egress proxy, and whether the receiver is running",
     Code.TLS_FAILED: (
