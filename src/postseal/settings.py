@@ -83,8 +83,8 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     max_pending_body_bytes: Annotated[
         int, _meta("Memory for request bodies, once for authenticated callers and once for all others", ge=1 << 20)
     ] = 64 << 20
-    nats_url: Annotated[str | None, _meta("NATS servers, separated by commas: tls://user@host:4222")] = None
-    nats_deliveries_url: Annotated[str | None, _meta("Replaces `nats_url` for deliveries, with another account")] = None
+    nats_url: Annotated[str | None, _meta("NATS servers for events: tls://user@host:4222,…")] = None
+    nats_deliveries_url: Annotated[str | None, _meta("NATS servers for deliveries, with another account")] = None
 
     # Console
     console: Annotated[bool, _meta("Serve the web console in `serve`")] = True

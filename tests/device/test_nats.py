@@ -639,7 +639,7 @@ async def test_a_short_job_does_not_wait_for_a_silent_broker(
 
 
 async def test_worker_publishes_a_signed_delivery(plane: Plane, broker: Broker, client: Client, tmp_path: Path):
-    settings = Settings(nats_url=broker.url, data_dir=str(tmp_path))
+    settings = Settings(nats_deliveries_url=broker.url, data_dir=str(tmp_path))
     stream, prefix = f"POSTSEAL_DELIVERIES_{plane.tenant}", f"postseal.deliveries.{plane.tenant}"
     await client.jetstream().add_stream(name=stream, subjects=[f"{prefix}.>"])
     orders = NewDestination("apollo", "orders", "push", "nats:orders")
@@ -709,10 +709,9 @@ def test_invalid_urls_are_refused(service: Plane, monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_remote_operator_can_use_a_nats_url_only_if_the_service_has_a_broker():
-    for settings in (Settings(nats_url="nats://host"), Settings(nats_deliveries_url="nats://host")):
-        require_valid_url(Mock(settings=settings, is_local=False), "nats:orders")
-    with pytest.raises(AdminError, match="does not use NATS"):
-        require_valid_url(Mock(settings=Settings(), is_local=False), "nats:orders")
+    require_valid_url(Mock(settings=Settings(nats_deliveries_url="nats://host"), is_local=False), "nats:orders")
+    with pytest.raises(AdminError, match="does not deliver through NATS"):
+        require_valid_url(Mock(settings=Settings(nats_url="nats://host"), is_local=False), "nats:orders")
 
 
 @pytest.mark.parametrize(("url", "advice"), [("nats://a:c4/nary@host", "nats://HOST"), ("nats://host", "pip install")])

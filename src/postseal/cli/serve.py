@@ -65,7 +65,7 @@ _log = structlog.get_logger()
     Parameter(
         "--processes", "Number of server processes. Default: 1.", metavar="N", type=Between(1, MAX_PROCESSES), default=1
     ),
-    Parameter("--nats", "Also receive and deliver through NATS.", metavar="URL"),
+    Parameter("--nats", "Also receive events through NATS.", metavar="URL"),
     flag("--no-worker", "Do not deliver; run `postseal worker`."),
     flag("--no-sweep", "Do not delete expired data; run `postseal sweep`."),
 )

@@ -314,9 +314,9 @@ def require_valid_url(operator: Operator, url: str) -> None:
     if url.startswith("nats:"):
         if not NATS_URL.fullmatch(url):
             raise AdminError(Reason.REQUEST_INVALID, "Write nats:NAME, with up to 63 of a-z, 0-9, _ and - as the name.")
-        has_nats = operator.settings.nats_url or operator.settings.nats_deliveries_url
-        if not (has_nats or operator.is_local):  # A local command cannot see `serve --nats`.
-            raise AdminError(Reason.REQUEST_INVALID, "This service does not use NATS. Use an https:// URL.")
+        if not (operator.settings.nats_deliveries_url or operator.is_local):  # A local command has its own settings.
+            problem = "This service does not deliver through NATS. Use an https:// URL, or set nats_deliveries_url."
+            raise AdminError(Reason.REQUEST_INVALID, problem)
         return
     try:
         check_url(url, allow_http=operator.settings.allow_http)

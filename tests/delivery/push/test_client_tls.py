@@ -46,7 +46,7 @@ async def nats(port: int) -> None:
 
 
 async def nats_push(port: int) -> None:
-    async with configured_sender(Settings(nats_url=f"tls://127.0.0.1:{port}"), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=f"tls://127.0.0.1:{port}"), 1) as sender:
         await sender.send(to("nats:a"))
 
 

@@ -29,7 +29,7 @@ async def test_an_attempt_that_ends_does_not_cancel_the_connection(monkeypatch: 
         return clients[-1]
 
     monkeypatch.setattr(broker, "connect", connect)
-    async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url="nats://127.0.0.1"), 1) as sender:
         monkeypatch.setattr(sender, "_publish", AsyncMock(side_effect=lambda client, *_: client))
         leaving, staying = (asyncio.create_task(sender.send(to("nats:orders"))) for _ in range(2))
         await until_async(lambda: bool(clients))
@@ -51,7 +51,7 @@ async def test_each_tenant_has_its_own_connection_within_the_limit(monkeypatch: 
         return Mock(close=AsyncMock(), max_payload=4096, advice=None)
 
     monkeypatch.setattr(broker, "connect", connect)
-    async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 2) as sender:
+    async with configured_sender(Settings(nats_deliveries_url="nats://127.0.0.1"), 2) as sender:
         monkeypatch.setattr(sender, "_publish", publish)
         slow = asyncio.create_task(sender.send(to("nats:orders", tenant="a", body=b"slow")))
         a, b, b_again, c = [await sender.send(to("nats:orders", tenant=tenant)) for tenant in "abbc"]
@@ -68,7 +68,7 @@ async def test_each_tenant_has_its_own_connection_within_the_limit(monkeypatch: 
 async def test_oversized_messages_stay_within_the_limit_of_connections(monkeypatch: pytest.MonkeyPatch):
     connect = AsyncMock(return_value=Mock(close=AsyncMock(), flush=AsyncMock(), max_payload=4096))
     monkeypatch.setattr(broker, "connect", connect)
-    async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url="nats://127.0.0.1"), 1) as sender:
         results = await asyncio.gather(*(sender.send(to("nats:orders", body=bytes(4096))) for _ in range(20)))
     assert ({each.status for each in results}, connect.call_count) == ({413}, 1)
 
@@ -78,7 +78,7 @@ async def test_a_connection_that_is_always_busy_is_replaced_too(monkeypatch: pyt
     """Only a new connection learns that the broker's size limit was raised."""
     monkeypatch.setattr("postseal.delivery.push.connections.MAX_AGE_S", 0)
     monkeypatch.setattr(broker, "connect", AsyncMock(side_effect=lambda *_, **_options: Mock(close=AsyncMock())))
-    async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 2) as sender:
+    async with configured_sender(Settings(nats_deliveries_url="nats://127.0.0.1"), 2) as sender:
         async with sender._using("a") as old, sender._using("a") as new:
             assert (new is old, old.close.called) == (False, False)
         await until_async(lambda: old.close.called and new.close.called)
@@ -98,7 +98,7 @@ async def test_each_new_cause_of_an_outage_is_logged_in_words(monkeypatch: pytes
     listener = await asyncio.start_server(refuse, "127.0.0.1")
     url = f"nats://user:hush@127.0.0.1:{listener.sockets[0].getsockname()[1]}"
     with capture_logs() as logged:
-        async with listener, configured_sender(Settings(nats_url=url), 1) as sender:
+        async with listener, configured_sender(Settings(nats_deliveries_url=url), 1) as sender:
             for _ in range(2):
                 assert "password" in str((await sender.send(to("nats:orders"))).advice)
             async with nats.NatsConsumer(Mock(), Mock(), url, Mock()).running():
@@ -121,7 +121,7 @@ async def test_a_connection_limit_is_named(text: bytes) -> None:
 
     async with await asyncio.start_server(refuse, "127.0.0.1") as listener:
         url = f"nats://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-        async with configured_sender(Settings(nats_url=url), 1) as sender:
+        async with configured_sender(Settings(nats_deliveries_url=url), 1) as sender:
             assert "max_connections" in str((await sender.send(to("nats:orders"))).advice)
 
 
@@ -138,7 +138,7 @@ async def test_a_publish_fails_as_soon_as_its_connection_closes() -> None:
 
     async with await asyncio.start_server(crash, "127.0.0.1") as listener:
         url = f"nats://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-        async with configured_sender(Settings(nats_url=url), 1) as sender:
+        async with configured_sender(Settings(nats_deliveries_url=url), 1) as sender:
             result = await sender.send(to("nats:orders"))
     assert (result.ours, "the connection was lost" in str(result.advice)) == (True, True)
 

@@ -63,7 +63,7 @@ async def test_tenant_reaches_only_its_own_stream(broker: Broker, client: Client
     jetstream, streams = client.jetstream(), {"a": "a", "a~b": "a~b", "shared": "c"}
     for name, token in streams.items():
         await jetstream.add_stream(name=f"POSTSEAL_DELIVERIES_{name}", subjects=[f"postseal.deliveries.{token}.>"])
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         first = push("a")
         for request in (first, first, msgspec.structs.replace(first, tenant="a.b")):
             assert (await sender.send(request)).delivered
@@ -94,6 +94,13 @@ async def test_documented_accounts_keep_deliveries_out_of_the_reach_of_devices(b
         assert (await receiver.jetstream().stream_info(stream)).state.messages == 1
 
 
+async def test_deliveries_never_use_the_login_for_events(broker: Broker, client: Client):
+    """Regression: without `nats_deliveries_url`, deliveries went to the account that every device can reach."""
+    await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_acme", subjects=["postseal.deliveries.acme.>"])
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        assert (await sender.send(push("acme"))).code is Code.ADDRESS_REFUSED
+
+
 async def test_errors_name_the_faulty_setting(broker: Broker):
     with pytest.raises(StartupError, match="setting nats_deliveries_url"):
         configured_sender(Settings(nats_url=broker.url, nats_deliveries_url="http://host"), 1)
@@ -108,7 +115,7 @@ async def test_sender_reports_failures_that_a_smaller_batch_may_avoid(broker: Br
     await client.subscribe("postseal.deliveries.silent.>")
     subjects = ["postseal.deliveries.a.>"]
     await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=subjects, max_bytes=9_999, discard="new")
-    async with configured_sender(Settings(nats_url=broker.url), 2) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 2) as sender:
         full = await sender.send(push("a", body=bytes(10_000)))
         assert (full.status, full.ours) == (507, False)
         assert (await sender.send(push("silent", body=bytes(client.max_payload)))).status == 413  # It connects.
@@ -118,7 +125,7 @@ async def test_sender_reports_failures_that_a_smaller_batch_may_avoid(broker: Br
 
 
 async def test_sender_logs_a_missing_stream_once_for_each_tenant(broker: Broker):
-    async with configured_sender(Settings(nats_url=broker.url), 2) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 2) as sender:
         with capture_logs() as logged:
             for tenant in "aab":
                 await sender.send(push(tenant))
@@ -129,7 +136,7 @@ async def test_sender_logs_a_missing_stream_once_for_each_tenant(broker: Broker)
 async def test_sender_names_both_size_limits(broker: Broker, client: Client):
     subjects = ["postseal.deliveries.a.>"]
     await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=subjects, max_msg_size=100)
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         for size_bytes in (101, client.max_payload):
             failed = await sender.send(push("a", body=bytes(size_bytes)))
             assert failed.status == 413
@@ -141,7 +148,7 @@ async def test_sender_notices_a_raised_size_limit(broker: Broker, client: Client
     monkeypatch.setattr("postseal.delivery.push.connections.MAX_AGE_S", 0)
     await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
     large = push("a", body=bytes(client.max_payload))
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         assert (await sender.send(large)).status == 413
         broker.config.write_text(broker.config.read_text().replace("max_payload: 2MB", "max_payload: 3MB"))
         broker.process.send_signal(signal.SIGHUP)
@@ -153,7 +160,7 @@ async def test_sender_names_a_sealed_stream(broker: Broker, client: Client):
     stream = {"name": "POSTSEAL_DELIVERIES_a", "subjects": ["postseal.deliveries.a.>"]}
     await client.jetstream().add_stream(**stream)
     await client.jetstream().update_stream(**stream, sealed=True)
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         assert "is sealed" in str((await sender.send(push("a"))).advice)
 
 
@@ -165,7 +172,7 @@ async def test_a_connection_knows_the_size_limit_of_its_account(tmp_path: Path):
         async with await connections.connect(broker.url) as client:
             await client.flush(int(WAIT_LIMIT_S))
             assert client.max_payload == 4096
-            async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+            async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
                 await sender.send(push("a"))
                 assert (await sender.send(push("a", body=bytes(4096)))).status == 413
 
@@ -173,7 +180,7 @@ async def test_a_connection_knows_the_size_limit_of_its_account(tmp_path: Path):
 async def test_sender_uses_nearly_all_of_the_brokers_size_limit(broker: Broker, client: Client):
     """A margin of 4 KiB for the headers refused every message if the limit was small."""
     await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         results = [await sender.send(push("a", body=bytes(client.max_payload - less))) for less in range(0, 1000, 50)]
     assert results[-1].delivered
     assert all(each.delivered or each.status == 413 for each in results)
@@ -186,7 +193,7 @@ async def test_a_denied_subject_fails_at_once_and_alone(broker: Broker, client: 
     for tenant in "ab":
         subjects = [f"postseal.deliveries.{tenant}.>"]
         await client.jetstream().add_stream(name=f"POSTSEAL_DELIVERIES_{tenant}", subjects=subjects)
-    async with configured_sender(Settings(nats_url=broker.url), 2) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 2) as sender:
         for _ in range(2):
             denied, *others = await asyncio.gather(*map(sender.send, [push("a", "nats:denied"), push("a"), push("b")]))
             assert (denied.code, denied.ours) == (Code.CONNECT_FAILED, True)
@@ -200,7 +207,7 @@ async def test_sender_reports_a_denied_inbox_until_it_is_allowed(broker: Broker,
         return b"Violation" in broker.send_raw("service", b"SUB _INBOX.a 1\r\n")
 
     await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         if was_connected:
             assert (await sender.send(push("a"))).delivered
         broker.restrict('subscribe: {deny: "_INBOX.>"}')
@@ -224,7 +231,7 @@ async def test_sender_ignores_a_large_reply(broker: Broker, client: Client):
 
     await client.subscribe("postseal.deliveries.a.>", cb=reply)
     await client.jetstream().account_info()  # The round trip confirms the subscription.
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         assert (await sender.send(push("a"))).delivered
 
 
@@ -239,13 +246,13 @@ async def test_sender_accepts_a_duplicate_only_with_its_sequence(
 
     await client.subscribe("postseal.deliveries.a.>", cb=reply)
     await client.jetstream().account_info()  # The round trip confirms the subscription.
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         assert (await sender.send(push("a"))).delivered == is_delivered
 
 
 async def test_sender_spends_no_attempt_on_a_broker_restart(broker: Broker, client: Client):
     await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         assert (await sender.send(push("a"))).delivered
         broker.close()
         await until_async(lambda: sender._connections["a"]._client.is_closed)
@@ -263,7 +270,7 @@ async def test_sender_spends_no_attempt_on_a_stream_without_a_leader(broker: Bro
 
     await client.subscribe("postseal.deliveries.refusing.>", cb=refuse)
     await client.jetstream().account_info()  # The round trip confirms the subscription.
-    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+    async with configured_sender(Settings(nats_deliveries_url=broker.url), 1) as sender:
         for tenant in ("refusing", "absent"):
             failed = await sender.send(push(tenant))
             assert (failed.code, failed.ours) == (Code.STATUS_5XX, True)

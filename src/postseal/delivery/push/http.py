@@ -351,7 +351,7 @@ class HttpSender:
 def _parse_url(url: str, allow_http: bool) -> tuple[Origin, str, str]:
     """Return the origin, the Host header, and the path and query exactly as written. Raises ValueError."""
     if url.startswith("nats:"):
-        raise ValueError("This process does not use NATS. Set nats_deliveries_url.")
+        raise ValueError("This process does not deliver through NATS. Set nats_deliveries_url.")
     addresses.check_url(url, allow_http=allow_http)
     origin = Origin.parse(url)
     path = url.partition("://")[2].removeprefix(urlsplit(url).netloc)

@@ -80,8 +80,8 @@ class NatsSender:
     These connections count towards the limits of the HTTP pool.
     """
 
-    def __init__(self, url: str, setting: str, http: HttpSender, timeout_s: float) -> None:
-        self._url, self._setting, self._http, self._timeout_s = url, setting, http, timeout_s
+    def __init__(self, url: str, http: HttpSender, timeout_s: float) -> None:
+        self._url, self._http, self._timeout_s = url, http, timeout_s
         self._tls = create_client_context()  # A context for each connection would block the event loop.
         self._connections: dict[str, _Connection] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -105,7 +105,9 @@ class NatsSender:
             async with asyncio.timeout(self._timeout_s), self._using(request.tenant) as client:
                 result = await self._publish(client, request, target[1])
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
-            advice = f"NATS cannot be used, because {broker.describe(error)}.".replace("nats_url", self._setting)
+            advice = f"NATS cannot be used, because {broker.describe(error)}.".replace(
+                "nats_url", "nats_deliveries_url"
+            )
             code = Code.SEND_TIMEOUT if client and isinstance(error, TimeoutError) else Code.CONNECT_FAILED
             result = AttemptResult(code, ours=True, advice=advice)
         self._http.log_advice(request, result)
@@ -188,5 +190,5 @@ def configured_sender(settings: Settings, max_connections: int) -> HttpSender | 
                 broker.check_url(url)
         except ValueError as error:
             raise StartupError(f"setting {setting} cannot be used: {error}") from None
-    setting = "nats_deliveries_url" if settings.nats_deliveries_url else "nats_url"
-    return NatsSender(url, setting, http, settings.send_timeout_s) if (url := urls[setting]) else http
+    # Deliveries never use `nats_url`: any device could fill or delete the streams in the account of that login.
+    return NatsSender(url, http, settings.send_timeout_s) if (url := settings.nats_deliveries_url) else http
