@@ -265,7 +265,7 @@ class Pusher:
         waits_after_413 = result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and result.retry_after_s
         if is_failing not in (None, lease.was_failing):
             self._reports.add("failing" if is_failing else "recovered", path, result.code)
-        elif (result.throttled and is_failing is False) or (waits_after_413 and not is_failing):
+        elif is_failing is False and (result.throttled or waits_after_413):
             self._reports.add("paused", path, result.code)
 
     async def _end_lease[T](self, work: Callable[[Connection], Awaitable[T]], tenant: str, until_s: float) -> T:
@@ -536,7 +536,7 @@ async def settle(
     """Record an attempt with `items` items that ends at position `reached`. A lost lease changes nothing.
 
     A database fault is not counted: it gets the shortest delay, and changes neither the backoff nor the batch size.
-    Returns whether the webhook is failing now, or None if the attempt does not tell. The call is safe to repeat.
+    Returns whether the webhook is failing now, or None if the attempt was not recorded. The call is safe to repeat.
     """
     values = structs.asdict(lease) | {"items": items, "reached": reached, "code": result.code, "status": result.status}
     was_quick = lease.slowness < QUICK_IN_A_ROW
@@ -551,8 +551,7 @@ async def settle(
         return None
     values["delay_s"] = values["requested_s"] = requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
     if result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:
-        await connection.execute(SHRINK, values)
-        return None
+        return lease.was_failing if (await connection.execute(SHRINK, values)).rowcount else None
 
     failures = lease.failures + 1 if is_counted else 1
     values["is_counted"] = is_counted

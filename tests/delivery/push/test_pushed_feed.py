@@ -555,6 +555,25 @@ async def test_a_late_failure_of_the_previous_url_is_not_recorded(project: Proje
     assert (status.failures, status.failed_position, status.failing_since_ms) == (0, None, None)
 
 
+@pytest.mark.parametrize("status", [413, 429])
+async def test_a_pause_is_not_logged_after_the_lease_was_lost(
+    project: Project, monkeypatch: pytest.MonkeyPatch, status: int
+):
+    send = Pusher._send
+
+    async def lose_lease_meanwhile(self: Pusher, *arguments: Any) -> AttemptResult:
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET token = gen_random_uuid()")
+        return await send(self, *arguments)
+
+    monkeypatch.setattr(Pusher, "_send", lose_lease_meanwhile)
+    async with receiving(response(status, "Retry-After: 600")) as receiver:
+        await project.create(receiver)
+        with capture_logs() as logged:
+            assert await project.pusher.once() == 1
+    assert (len(receiver.requests), [line for line in logged if "examples" in line]) == (1, [])
+
+
 async def test_a_pause_after_a_413_shows_its_cause(project: Project):
     async with receiving(response(413, "Retry-After: 600")) as receiver:
         await project.create(receiver)
