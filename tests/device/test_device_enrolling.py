@@ -122,6 +122,14 @@ def test_a_used_code_can_be_repeated_until_the_home_becomes_another_device(plane
         enrol(Home(tmp_path), url=plane.url, tenant=plane.tenant, device="other", code=code)
 
 
+def test_a_home_remembers_only_its_latest_codes(plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(enrolment, "MAX_USED_CODES", 2)
+    plane.enrol(tmp_path, "sensor")
+    for _ in range(2):
+        plane.enrol(tmp_path, "sensor", adds_key=True)
+    assert len(Home(tmp_path).enrolled.read_bytes().split()) == 2
+
+
 def test_a_repeated_code_fails_if_the_service_refuses_the_credential(plane: Plane, tmp_path: Path):
     enrol_with(plane, tmp_path, code := plane.invite("sensor"))
     enrol_with(plane, tmp_path, code)

@@ -67,6 +67,7 @@ sys.exit("the command has not switched")
     subprocess.run([sys.executable, "-c", program], env=os.environ | {variable: "nats://127.0.0.1:1"}, check=True)
 
 
+@pytest.mark.system  # CI runs these tests on Python 3.15.
 def test_commands_work_if_the_owner_cannot_read_the_standard_library(plane: Plane, foreign_home: Path):
     """Regression: on Python 3.15, `Path.glob` imports a module on its first call."""
     program = """
