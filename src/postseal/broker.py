@@ -255,6 +255,9 @@ def _is_unreachable(error: Exception) -> bool:
     return isinstance(error, OSError) and not isinstance(error, ssl.SSLError)
 
 
+NO_CLIENT_CERTIFICATE = "The broker must not require a client certificate"
+
+
 def describe(error: Exception) -> str:
     """State the cause of a failure and the fix. The library's message is not quoted: it may contain the URL."""
     from nats import errors  # noqa: PLC0415
@@ -271,7 +274,8 @@ def describe(error: Exception) -> str:
         return "the broker refuses more connections: raise max_connections for the server or the account"
     for kind, cause in (
         (socket.gaierror, "the broker's name cannot be resolved: check nats_url and DNS"),
-        (ssl.SSLError, "the TLS handshake failed: check the broker's TLS settings"),
+        (ssl.SSLError, f"the TLS handshake failed: check the broker's TLS settings. {NO_CLIENT_CERTIFICATE}"),
+        (BrokenPipeError, f"the broker has closed the connection: see its log. {NO_CLIENT_CERTIFICATE}"),
         (errors.SecureConnWantedError, "the broker offers no TLS, but nats_url requires it: enable TLS in the broker"),
         (TimeoutError, "the broker does not respond: check the network, the user's permissions and each broker node"),
         (APIError | errors.NoRespondersError, "JetStream is unavailable: check its state, space and configuration"),

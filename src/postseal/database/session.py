@@ -84,7 +84,10 @@ UNUSABLE_ADVICE = (
 )
 SERVER_FULL = "too many (clients|connections)|remaining connection slots|no more connections"
 STATEMENT_MODE = "statement pooling mode"
+WRONG_PASSWORD = "password retrieved from file|no password supplied|(password|SASL) authentication failed"  # noqa: S105
+"""The first two texts are libpq's, so the server's language does not matter. The last text is PgBouncer's."""
 CONNECT_ADVICE: Final = {
+    WRONG_PASSWORD: "Check the user and the password in `database_url`",
     SERVER_FULL: "Close other sessions, or raise the connection limit",
     "on socket .*Connection refused": "Check that PostgreSQL is running, and see its log",
     "^(?!.*on socket ).*Connection refused": (
@@ -107,10 +110,14 @@ CONNECT_ADVICE: Final = {
     "does not match host name": "Use a host name from the certificate in `database_url`, or replace the certificate",
     "root certificate file": "Set `sslrootcert` in `database_url` to a readable PEM file with the server's CA",
     "server does not support SSL": "Turn on TLS in the server, or check the host and `sslmode` in `database_url`",
+    "alert (certificate|unknown ca|bad certificate)|valid client certificate": (
+        "The server requires a valid client certificate. Check `sslcert` and `sslkey` in `database_url`"
+    ),
+    "pg_hba.conf|(certificate|Peer|Ident) authentication failed": (
+        "Check that pg_hba.conf admits the owner, and accepts a password from each role in the roles file"
+    ),
 }
 """By a pattern in the message, because libpq reports a failed login without an SQLSTATE."""
-WRONG_PASSWORD = "password retrieved from file|no password supplied|(password|SASL) authentication failed"  # noqa: S105
-"""The first two texts are libpq's, so the server's language does not matter. The last text is PgBouncer's."""
 REFUSED_BY_POOLER = "authentication failed(?! for user)"
 """PostgreSQL names the user, and PgBouncer does not."""
 OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}

@@ -199,6 +199,11 @@ async def test_an_ssl_cert_file_is_named_if_openssl_loads_no_certificate_from_it
         assert (f"{file} has no usable certificate" in message) != is_usable
 
 
+@pytest.mark.parametrize("error", [ssl.SSLError(), BrokenPipeError()])
+def test_both_errors_of_a_broker_that_requires_client_certificates_name_that_cause(error: OSError):
+    assert "must not require a client certificate" in broker.describe(error)
+
+
 def test_an_empty_ssl_cert_file_is_not_blamed_beside_ssl_cert_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
