@@ -233,25 +233,27 @@ def test_a_long_poll_does_not_keep_the_only_connection(plane: Plane, device: Dev
 
 
 @pytest.mark.parametrize(
-    ("status", "is_expired"),
-    [(200, True), (302, True), (403, True), (500, True), (503, True), (302, False), (500, False)],
+    ("status", "seems_expired"),
+    [(200, True), (302, True), (403, True), (500, True), (503, True), (302, False), (403, False), (500, False)],
 )
-def test_a_gateways_page_in_place_of_the_401_causes_a_recovery_only_after_the_expiry(
-    plane: Plane, device: Device, status: int, is_expired: bool
+def test_a_gateways_page_in_place_of_the_401_causes_a_recovery(
+    plane: Plane, device: Device, status: int, seems_expired: bool
 ):
+    """The device's clock may be behind. A page that looks like an outage counts only after the expiry by that clock."""
+
     def replace_401(request: bytes) -> bytes:
         response = forward(plane.url, request)
         return answer(f"{status} X", b"<html>") if response[9:12] == b"401" else response
 
     plane.query(EXPIRE)
     use_unknown_credential(device)
-    if is_expired:
+    if seems_expired:
         device._store.write("UPDATE device SET credential_expires_ms = 1")
     send(device, 1)
     with listening(between(plane.url, replace_401)) as port, suppress(Unreachable):
         set_url(device, f"http://127.0.0.1:{port}")
         device.sync(retry_for_s=0)
-    assert plane.numbers("sensor") == ([1] if is_expired else [])
+    assert plane.numbers("sensor") == ([1] if seems_expired or status < 500 else [])
 
 
 def test_a_neighbour_that_uses_up_the_addresses_permits_does_not_prevent_a_recovery(

@@ -177,6 +177,8 @@ def test_a_long_request_for_the_kinds_delays_the_next_by_at_most_a_minute(
         monkeypatch.setattr(module, "time", SimpleNamespace(**vars(time) | {"monotonic": lambda: clock.now_s}))
 
     def takes_a_day(request: bytes) -> bool:
+        if b"/recovery" in request:  # After a 403, the device checks its credential.
+            return True
         requests.append(request)
         clock.now_s += 86_400
         return len(requests) <= failures

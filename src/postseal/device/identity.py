@@ -274,25 +274,28 @@ class StoredSession(Session):
     def check_credential(self, http: HttpClient, doubted: str, status: int) -> None:
         """Try a recovery, which the service grants only after an expiry or a restore.
 
-        A status other than 401, such as a redirect to a login page, counts only if the credential seems expired.
+        A status of an outage or a rate limit counts only if the credential seems expired by the local clock.
         The previous credential is not tried: its success would not show that the service refuses the current one.
         Each status gets one try in RENEWAL_RETRY_S. A failure is not raised: the caller's error has better advice.
         """
         url, current = self.endpoint()
 
-        def is_recovery_reachable() -> bool:
-            with suppress(ForeignResponse):  # The service responds with 405, and never asks for a credential here.
-                return http.probe(url, RECOVERY_PATH, None) is not None
-            return True
+        def is_refused(path: str, credential: str | None) -> bool:
+            try:
+                return http.probe(url, path, credential) is None
+            except ForeignResponse as error:  # For example, a redirect to a login page.
+                return error.status == status
 
-        is_401 = status == HTTPStatus.UNAUTHORIZED
-        may_be_refusal = is_401 or time.time() * 1_000 >= self._read_own().credential_expires_ms
+        seems_expired = time.time() * 1_000 >= self._read_own().credential_expires_ms
+        may_be_refusal = seems_expired or status <= HTTPStatus.FORBIDDEN
         if time.monotonic() < self._check_at_s.get(status, 0.0) or current != doubted or not may_be_refusal:
             return
         self._check_at_s[status] = time.monotonic() + RENEWAL_RETRY_S
         with suppress(Unreachable, NotEnrolled):
-            # A gateway may refuse every request, or may have stopped doing so a moment ago.
-            if not is_401 or (is_recovery_reachable() and http.probe(url, "/v1/device/kinds", doubted) is None):
+            # A gateway may refuse every request, or may have stopped doing so a moment ago. The service itself answers
+            # a GET of RECOVERY_PATH with 405, and never asks for a credential there.
+            needs_no_probe = seems_expired and status != HTTPStatus.UNAUTHORIZED
+            if needs_no_probe or (not is_refused(RECOVERY_PATH, None) and is_refused("/v1/device/kinds", doubted)):
                 self.recover_credential(http)
 
     def recover_credential(self, http: HttpClient) -> None:
