@@ -226,7 +226,7 @@ class _Page(Struct):
     ("schema", "head", "size", "message"),
     [
         (_Record, JSON_HEAD, 2 << 20, "too large"),
-        (_Page, JSON_HEAD, 2 << 20, "IncompleteRead"),
+        (_Page, JSON_HEAD, 2 << 20, "ended early"),
         (_Page, JSON_HEAD, 65 << 20, "too large"),
         (_Page, PROBLEM_HEAD, 2 << 20, "too large"),
     ],

@@ -7,7 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext
 from functools import partial
-from http.client import BadStatusLine
+from http.client import BadStatusLine, HTTPException, IncompleteRead
 from pathlib import Path
 from ssl import SSLContext
 from typing import Any
@@ -160,7 +160,9 @@ def test_a_demand_for_a_client_certificate_is_named(tmp_path: Path, monkeypatch:
     ("error", "cause"),
     [
         (ssl.SSLEOFError(8, "EOF occurred in violation of protocol (_ssl.c:1082)"), "it closed the connection"),
-        (BadStatusLine("SSH-2.0"), "its response is not HTTP"),
+        (BadStatusLine("SSH-2.0"), "its response is not valid HTTP"),
+        (HTTPException("got more than 100 headers"), "its response is not valid HTTP"),
+        (IncompleteRead(b""), "its response ended early"),
     ],
 )
 def test_a_broken_exchange_is_described_in_plain_words(error: Exception, cause: str):

@@ -46,6 +46,7 @@ WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_INTERIM_RESPONSES: Final = 100
 BRIEF_TUNNEL_STATUSES: Final = (429, 500, 502, 503, 504)  # The proxy is overloaded, or cannot reach the service.
+INVALID_HTTP: Final = "its response is not valid HTTP"
 CLIENT_CERTIFICATE_ALERTS: Final = ("TLSV13_ALERT_CERTIFICATE_REQUIRED", "SSLV3_ALERT_BAD_CERTIFICATE")
 OUTDATED_ALERTS: Final = ("TLSV1_ALERT_PROTOCOL_VERSION", "TLSV1_ALERT_INSUFFICIENT_SECURITY")
 TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other subclasses report a broken connection.
@@ -643,7 +644,8 @@ def network_error(host: str, error: Exception, *, is_connected: bool, scheme: st
     # Neither OpenSSL nor the resolver reports that it could not open its files.
     may_hide_shortage = isinstance(error, ssl.SSLCertVerificationError | socket.gaierror)
     error = (may_hide_shortage and find_descriptor_shortage(HANDSHAKE_DESCRIPTORS)) or error
-    cause, remedy = _describe(error), "check this machine's network"
+    cause = _describe(error)
+    remedy = "check the URL's port and any proxy" if cause == INVALID_HTTP else "check this machine's network"
     if own_remedy := DESCRIPTOR_REMEDIES.get(getattr(error, "errno", None)):
         cause, remedy = f"no file descriptor is free: {cause}", own_remedy
     elif isinstance(error, TimeoutError) and is_connected:
@@ -700,6 +702,11 @@ def _describe(error: Exception) -> str:
         return f"its certificate is not valid ({getattr(error, 'verify_message', error)})"
     if isinstance(error, http.client.RemoteDisconnected | ssl.SSLEOFError):
         return "it closed the connection without a response"
-    if isinstance(error, http.client.BadStatusLine):
-        return "its response is not HTTP"
+    if isinstance(error, http.client.IncompleteRead):
+        return "its response ended early"
+    if (
+        isinstance(error, http.client.BadStatusLine | http.client.LineTooLong)
+        or type(error) is http.client.HTTPException
+    ):
+        return INVALID_HTTP
     return "timed out" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or type(error).__name__
