@@ -23,6 +23,15 @@ from postseal.settings import Settings
 pytestmark = pytest.mark.anyio
 
 
+async def test_the_status_reports_alerts_that_no_worker_delivers(watched: Watched, access: Access):
+    new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    await watched.evaluate(CLONE)
+    assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
+    watched.execute("UPDATE queue SET due_at = now() - interval '6 minutes'")
+    assert "check that a worker runs" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+
+
 async def test_a_full_disk_stops_only_the_alerts_after_its_own(watched: Watched, access: Access):
     watched.watch("device_cloned", "disk_low")
     webhook, disk = new_destination(access, "on-call"), Mock(has_room=False)
