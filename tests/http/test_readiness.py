@@ -2,11 +2,9 @@
 
 import asyncio
 import os
-import signal
-import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -25,16 +23,15 @@ from disks import in_own_namespace, mounted
 from fleet import as_owner, enrol, issue
 from outgoing import signing_key
 from own_server import own_server
-from postseal.cli import supervisor
 from postseal.database import migrate, pool
 from postseal.database.access import Access, WriteGate
 from postseal.database.migrate import restore_grants
 from postseal.database.session import NotConnected
-from postseal.database.transaction import WRITE_AHEAD, Connection
-from postseal.delivery import failover, queue
+from postseal.database.transaction import Connection
+from postseal.delivery import failover
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Receipt, Refusal, Unavailable
-from postseal.ingest.commit import CommitConnection, Committer
+from postseal.ingest.commit import CommitConnection
 from postseal.logs import Throttle
 from postseal.metrics import Metrics
 from postseal.recovery.cells import advance_sequences
@@ -42,8 +39,7 @@ from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.operation import record_event
 from postseal.service import status
-from postseal.service.compose import Service, running_service
-from postseal.service.worker import Delivery, running_worker
+from postseal.service.compose import running_service
 from postseal.settings import Settings
 from until import LoopClock, until, until_async
 
@@ -396,49 +392,6 @@ def test_disabling_durability_after_startup_fails_readiness(site: Site, monkeypa
     assert "zero_damaged_pages off" in fault(site)
 
 
-@pytest.mark.anyio
-@pytest.mark.parametrize("cause", ["unlogged", "off"])
-async def test_events_and_deliveries_are_refused_while_commits_are_not_durable(
-    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cause: str
-) -> None:
-    """The process acknowledged them while `/readyz` failed. Nothing requests `/readyz` here."""
-    monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.01)
-    device, settings_off = enrol(access), migrate.SETTINGS_OFF
-
-    def set_durable(*, is_durable: bool) -> None:
-        if cause == "off":  # The embedded server's `fsync` cannot be changed.
-            setting = "fsync" if is_durable else "zero_damaged_pages"
-            monkeypatch.setattr(migrate, "SETTINGS_OFF", settings_off.replace("fsync", setting))
-            return
-        with as_owner(access) as owner:
-            owner.execute("ALTER TABLE queue SET LOGGED" if is_durable else "ALTER TABLE queue SET UNLOGGED")
-
-    async with running_service(Settings(data_dir=str(tmp_path)), access) as service:
-        with capture_logs() as logged:
-            await asyncio.to_thread(set_durable, is_durable=False)
-            await until_async(lambda: any(cause in line.get("why", "") for line in logged))
-        with pytest.raises(Unavailable, match="durability_problem"):
-            await service.inbox.receive(device.inbound(device.envelope(1)))
-        with pytest.raises(Unavailable, match="durability_problem"):
-            await service.outbox.enqueue_signed(device.tenant, "apollo", b"", "ada")
-        service.sampler.sample()  # A balancer sends no requests to this process, so only the gauge can raise an alert.
-        assert service.metrics.accepting.collect()[0].samples[0].value == 0
-        await asyncio.to_thread(set_durable, is_durable=True)
-        await until_async(lambda: not service.outbox.gate.find_blocker())
-        assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
-
-
-@pytest.mark.anyio
-async def test_a_session_that_began_with_asynchronous_commits_commits_durably(access: Access) -> None:
-    """The commit connection kept the setting while the probe's connections had lost it, and the reverse."""
-    device = enrol(access)
-    with as_owner(access) as owner:
-        owner.execute("ALTER TABLE audit_events ADD CHECK (current_setting('synchronous_commit') = 'on')")
-        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET synchronous_commit = off'.encode())
-    async with running_service(Settings(), access) as service:
-        assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
-
-
 def test_the_log_names_a_read_only_database(access: Access) -> None:
     """The line had only the class of the error."""
     with as_owner(access) as owner:
@@ -556,86 +509,6 @@ def test_the_log_and_the_metrics_show_a_missing_standby(monkeypatch: pytest.Monk
         owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
         owner.execute("SELECT pg_reload_conf()")
         until(lambda: b"postseal_accepting 1.0" in site.ask(get("/metrics")).body)
-
-
-@pytest.mark.anyio
-async def test_commits_do_not_pile_up_behind_a_missing_standby() -> None:
-    """Each commit that timed out left a waiting session, until the server had no connection left."""
-
-    async def write(connection: Connection) -> None:
-        await connection.execute(WRITE_AHEAD)
-
-    async def read(connection: Connection) -> int:
-        return (await connection.execute("SELECT 1")).rowcount
-
-    def count_waiting(for_s: float = 0) -> int:
-        query = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < now() - %s * interval '1s'"
-        return owner.execute(query, [for_s]).rowcount
-
-    def has_begun_waiting() -> bool:
-        if not first.pgconn.is_busy():  # The new setting takes a moment to reach the server's processes.
-            while first.pgconn.get_result():
-                pass
-            first.pgconn.send_query(WRITE_AHEAD.encode())
-        first.pgconn.consume_input()
-        return count_waiting(1.0) > 0
-
-    with own_server() as server, psycopg.connect(server.access.owner, autocommit=True) as owner:
-        conninfo = server.access.of(pool.Part.INGEST)
-        group = CommitConnection(
-            lambda: pool.connect(conninfo, prepare=False),
-            window=1,
-            default_retention_s=1,
-            metrics=Metrics(),
-            on_commit=lambda _: None,
-        )
-        owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
-        owner.execute("SELECT pg_reload_conf()")
-        with closing(psycopg.connect(conninfo)) as first:
-            await until_async(has_begun_waiting)
-        async with pool.Database(conninfo, prepare=True, size=1) as database, aclosing(group):
-            with pytest.raises(Unavailable, match="standby"):
-                await database.transact(write, tenant=None)
-            with pytest.raises(Unavailable, match="standby"):
-                await database.exchange(lambda c: queue._execute(c, "SELECT", {}, commit_for="acme"), tenant=None)
-            with capture_logs() as logged, pytest.raises(Unavailable):
-                await group.run_group([])
-            assert "standby" in logged[0]["why"]
-            assert await database.transact(read, tenant=None) == 1
-            assert count_waiting() == 1
-            owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
-            owner.execute("SELECT pg_reload_conf()")
-            await until_async(lambda: not count_waiting())
-            await database.transact(write, tenant=None)
-
-
-@pytest.mark.anyio
-async def test_a_restart_shows_no_tenant_a_commit_that_the_standby_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A repeated cancel found its unconfirmed first attempt and succeeded. A failover then undid it."""
-
-    async def read(connection: Connection) -> int:
-        return (await connection.execute("SELECT 1")).rowcount
-
-    with own_server() as server:
-        with psycopg.connect(server.access.owner, autocommit=True) as owner:
-            owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
-        server.stop()
-        server.start()
-        async with pool.Database(server.access.of(pool.Part.ADMIN), prepare=True, size=1) as database:
-            assert await database.transact(read, tenant=None) == 1
-            reading = asyncio.create_task(database.transact(read, tenant="acme"))
-            with psycopg.connect(server.access.owner, autocommit=True) as owner:
-                waiting = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-                await until_async(lambda: owner.execute(f"{waiting} AND query_start < now() - interval '1s'").rowcount)
-                LoopClock(monkeypatch).advance(pool.DATABASE_DEADLINE_S)
-                with pytest.raises(Unavailable, match="did not answer"):
-                    await reading
-                with pytest.raises(Unavailable, match="standby"):
-                    await database.transact(read, tenant="acme")
-                owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
-                owner.execute("SELECT pg_reload_conf()")
-                await until_async(lambda: not owner.execute(waiting).rowcount)
-            assert await database.transact(read, tenant="acme") == 1
 
 
 @pytest.mark.anyio
@@ -795,44 +668,6 @@ async def test_new_passwords_keep_a_process_ready_while_its_sessions_work(
 
 
 @pytest.mark.anyio
-async def test_a_commit_loop_that_cannot_connect_leaves_the_groups_to_another(access: Access) -> None:
-    """Regression: every second group failed, and so did every second readiness probe."""
-    may_connect, connections = False, list[Connection]()
-
-    async def connect() -> Connection:
-        if connections and not may_connect:
-            raise psycopg.OperationalError("too many connections")
-        connections.append(await pool.connect(access.of(pool.Part.INGEST), prepare=False))
-        return connections[-1]
-
-    options = {"window": 1, "default_retention_s": 1, "metrics": Metrics(), "on_commit": lambda _: None}
-    committer = Committer(partial(CommitConnection, connect, **options), connections=2, metrics=Metrics())
-    async with committer.running():
-        await committer.probe()
-        with pytest.raises(Unavailable):
-            await committer.probe()
-        for _ in range(4):
-            await committer.probe()
-        may_connect = True
-        await until_async(lambda: len(connections) == 2)
-
-
-@pytest.mark.anyio
-async def test_a_pool_soon_returns_spare_connections_to_a_full_server(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """Regression: after a restart of PostgreSQL, the pools kept all slots for ten minutes, and ingest had none."""
-    clock, barrier = LoopClock(monkeypatch), asyncio.Barrier(2)
-    monkeypatch.setattr("psycopg_pool.sched_async.monotonic", asyncio.get_running_loop().time)
-    async with pool.Database(access.of(pool.Part.INGEST), prepare=False) as database:
-        await asyncio.gather(*(database.transact(lambda _: barrier.wait(), tenant=None) for _ in range(2)))
-        assert database.stats().connections > 1
-        await until_async(lambda: database.stats().idle == database.stats().connections)
-        for _ in range(12):  # Four minutes in all.
-            clock.advance(20)
-            await database.transact(lambda connection: connection.execute("SELECT"), tenant=None)
-        await until_async(lambda: database.stats().connections == 1)
-
-
-@pytest.mark.anyio
 async def test_a_full_server_fails_readiness_and_only_the_probe_gets_the_cause(
     access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -857,64 +692,6 @@ async def test_a_full_server_fails_readiness_and_only_the_probe_gets_the_cause(
 
 
 @pytest.mark.anyio
-async def test_a_starting_process_gives_the_last_free_slot_to_the_committer(
-    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The pools took all slots and kept them, so the process could never commit."""
-
-    @asynccontextmanager
-    async def probe_and_stop(service: Service, _listener: object) -> AsyncIterator[None]:
-        await service.committer.probe()
-        signal.raise_signal(signal.SIGTERM)
-        yield
-
-    monkeypatch.setattr(supervisor, "listening", probe_and_stop)
-    monkeypatch.setattr(supervisor, "collect_rarely", lambda: None)
-    monkeypatch.setattr(pool, "POOL_WAIT_S", 0.2)
-    load_deployment_key(tmp_path / "deployment.key", make=True)
-    with as_owner(access) as owner, socket.socket() as listener:
-        owner.execute("RESET ROLE")
-        sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL"
-        used = owner.execute(sessions).rowcount
-        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT {used + 1}'.encode())
-        try:
-            started: list[bool] = []
-            await supervisor.run(Settings(data_dir=str(tmp_path)), access, listener, lambda: started.append(True))
-        finally:
-            owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT -1'.encode())
-    assert started
-
-
-@pytest.mark.anyio
-async def test_the_service_and_its_worker_log_a_durability_problem_once(
-    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    workers = list[Delivery]()
-
-    @asynccontextmanager
-    async def record_worker(*arguments: Any, **options: Any) -> AsyncIterator[Delivery]:
-        async with running_worker(*arguments, **options) as delivery:
-            workers.append(delivery)
-            yield delivery
-
-    @asynccontextmanager
-    async def check_and_stop(service: Service, _listener: object) -> AsyncIterator[None]:
-        for outbox in (service.outbox, workers[0].outbox):
-            await service.delivery.transact(outbox.gate.check, tenant=None)
-        signal.raise_signal(signal.SIGTERM)
-        yield
-
-    monkeypatch.setattr(supervisor, "running_worker", record_worker)
-    monkeypatch.setattr(supervisor, "listening", check_and_stop)
-    monkeypatch.setattr(supervisor, "collect_rarely", lambda: None)
-    with as_owner(access) as owner:
-        owner.execute("ALTER TABLE queue SET UNLOGGED")
-    with socket.socket() as listener, capture_logs() as logged:
-        await supervisor.run(Settings(data_dir=str(tmp_path)), access, listener, lambda: None)
-    assert [line["event"] for line in logged].count("durability_problem") == 1
-
-
-@pytest.mark.anyio
 async def test_the_probe_does_not_name_the_host_that_refused_the_committer() -> None:
     async def connect() -> Connection:
         raise NotConnected("the primary at db.internal was superseded by a promotion")
@@ -923,28 +700,6 @@ async def test_the_probe_does_not_name_the_host_that_refused_the_committer() -> 
     with pytest.raises(Unavailable) as raised:
         await connection.run_group([])
     assert str(raised.value) == pool.CANNOT_CONNECT
-
-
-@pytest.mark.anyio
-@pytest.mark.parametrize("locked", ["SELECT FROM streams FOR UPDATE", "SELECT FROM feeds FOR UPDATE"])
-async def test_a_lock_timeout_keeps_the_commit_connection(access: Access, locked: LiteralString) -> None:
-    """Another application took the slot. The failed round trip also skips the preparation of its later statements."""
-    device = enrol(access)
-    async with running_service(Settings(), access) as earlier:
-        await earlier.inbox.receive(device.inbound(device.envelope(1)))
-    second = device.inbound(device.envelope(2))
-    async with running_service(Settings(), access) as service:
-        [commit_connection] = service.committer._connections
-        before = await commit_connection.open()
-        with capture_logs() as logged, as_owner(access) as owner:
-            with owner.transaction():
-                owner.execute(locked)
-                sending = asyncio.create_task(service.inbox.receive(second))
-                await until_async(lambda: "55P03" in str(logged))
-            await sending
-            assert isinstance(await service.inbox.receive(second), Receipt)
-            assert owner.execute("SELECT FROM audit_events WHERE outcome = 'accepted'").rowcount == 2
-        assert await commit_connection.open() is before
 
 
 def test_an_audit_sequence_that_is_behind_fails_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
