@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 from uuid import UUID, uuid4
@@ -435,6 +436,22 @@ def test_credential_revoked_during_a_claim_gets_nothing(
         puller.enqueue()
         answer = waiting.answer()
     assert (answer.status, answer.reason) == (401, "unauthenticated")
+
+
+def test_a_revocation_ends_the_wait_for_a_command(
+    access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(authentication, "CACHE_TTL_S", 0.2)
+    monkeypatch.setattr("postseal.http.delivery.time", SimpleNamespace(monotonic=float))  # The wait never times out.
+    with signing_site(access, folder) as site, site.client() as waiting:
+        puller = new_puller(new_publisher(site, folder))
+        [command] = puller.enqueue()
+        path = f"/v1/projects/apollo/commands/{command}?wait=30"
+        waiting.send(request("GET", path, credential=puller.publisher.sender))
+        scraped_until(site.port, "postseal_waiting_reads", 1)
+        with as_owner(access) as owner:
+            owner.execute("UPDATE credentials SET revoked_at = now() WHERE role = 'sender'")
+        assert waiting.answer().reason == "unauthenticated"
 
 
 def test_credential_without_the_key_cannot_take_deliveries(puller: Puller) -> None:

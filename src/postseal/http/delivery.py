@@ -266,7 +266,7 @@ class SenderEndpoints:
                     break
                 self._service.authenticator.charge_caller(caller, 1)  # Concurrent polls share a transaction.
                 command, pause_s = await self._find_command(request), min(1.5 * pause_s, LONGEST_POLL_S)
-        await request.authenticate()  # The credential may have been revoked or changed during the wait.
+                await request.authenticate()  # The credential may have been revoked or changed during the wait.
         return command
 
     async def cancel_command(self, request: ApiRequest[Nothing, Nothing]) -> Command:
