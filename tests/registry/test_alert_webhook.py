@@ -63,6 +63,17 @@ async def test_a_durability_problem_also_stops_the_disk_alert(
     assert (await watched.firing(), webhook.rows()) == ({"disk_low database"}, [])
 
 
+async def test_a_partly_enqueued_batch_no_longer_counts_as_waiting(watched: Watched, access: Access):
+    watched.watch("device_cloned", "disk_low")
+    webhook, watched.is_disk_low = new_destination(access, "on-call", max_pending=1), True
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    await watched.evaluate(CLONE)
+    assert (len(webhook.rows()), (await alerts.show_alert_status(watched.operator, Request())).waiting) == (1, 1)
+    webhook.end(1, "dead", "status_5xx")
+    await watched.evaluator().once()
+    assert (len(webhook.rows()), (await alerts.show_alert_status(watched.operator, Request())).waiting) == (2, 0)
+
+
 async def test_a_failing_webhook_causes_no_loop_and_misses_nothing(watched: Watched, access: Access):
     watched.watch("device_cloned", "destination_failing", "dead_letters")
     webhook = new_destination(access, "on-call", max_pending=1)

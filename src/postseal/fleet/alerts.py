@@ -381,17 +381,23 @@ class Evaluator:
                 await outbox.gate.refresh(outbox.database)
             # An alert about the webhook would add to the failures that it reports.
             itself = (webhook.project, f"destination/{webhook.destination}")
-            if requests := [_request(webhook, each) for each in entries if (each.project, each.subject) != itself]:
-                for result in await outbox.enqueue(operator.tenant, webhook.project, requests, ACCOUNT):
-                    if isinstance(result, NotEnqueued):
-                        if result.tried:  # Otherwise only the time for signing has run out.
-                            _log.warning("alerts_not_pushed", tenant=operator.tenant, code=result.code.value)
-                        if result.reason is Reason.SIGNING_UNAVAILABLE:  # Another process may have the key's file.
-                            await operator.transact(Operator.execute, RELEASE_TENANT, every_s=EVALUATE_EVERY_S)
-                        # Skip an entry with a conflict, which is permanent and would block all later alerts.
-                        if result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
-                            return
-            await operator.transact(Operator.execute, ADVANCE, position=entries[-1].position, server=webhook.server)
+            wanted = [each for each in entries if (each.project, each.subject) != itself]
+            requests = [_request(webhook, each) for each in wanted]
+            results = await outbox.enqueue(operator.tenant, webhook.project, requests, ACCOUNT) if wanted else []
+            pushed = entries[-1].position
+            for entry, result in zip(wanted, results, strict=True):
+                if isinstance(result, NotEnqueued):
+                    if result.tried:  # Otherwise only the time for signing has run out.
+                        _log.warning("alerts_not_pushed", tenant=operator.tenant, code=result.code.value)
+                    if result.reason is Reason.SIGNING_UNAVAILABLE:  # Another process may have the key's file.
+                        await operator.transact(Operator.execute, RELEASE_TENANT, every_s=EVALUATE_EVERY_S)
+                    # Skip an entry with a conflict, which is permanent and would block all later alerts.
+                    if result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
+                        pushed = entry.position - 1
+                        break
+            await operator.transact(Operator.execute, ADVANCE, position=pushed, server=webhook.server)
+            if pushed < entries[-1].position:
+                return
 
 
 async def _observe_unclaimed(operator: Operator) -> None:
