@@ -96,6 +96,16 @@ def test_a_restore_names_the_fleet_codes_that_are_valid(on_database: Cli, access
     assert "postseal fleet-code revoke" in text
 
 
+def test_a_restore_names_the_paused_tenants(on_database: Cli, access: Access, tmp_path: Path) -> None:
+    enrol(access)
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO fences (tenant, state) VALUES ('acme', 'deleting')")
+    on_database("backup", "--to", tmp_path / "archive")
+    with empty_database(access) as target:
+        warnings = on_database("restore", "--from", tmp_path / "archive", "--database-url", target.owner).err
+    assert "tenant acme is paused" in warnings
+
+
 def test_a_restore_with_violations_exits_with_3(on_database: Cli, access: Access, tmp_path: Path) -> None:
     enrol(access)
     with as_owner(access) as owner:

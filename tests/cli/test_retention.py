@@ -158,7 +158,7 @@ def test_a_sweep_names_a_paused_tenant(on_database: Cli, access: Access) -> None
 def test_sweep_and_archive_explain_the_grace_period(on_database: Cli, access: Access, tmp_path: Path) -> None:
     with as_owner(access) as owner:
         owner.execute("INSERT INTO timelines (timeline, server) VALUES (2, 'the old primary')")
-    assert "may have lost a legal hold" in on_database("sweep", "--dry-run").err
+    assert "until 24 hours after `postseal serve` starts" in on_database("sweep", "--dry-run").err
     assert "may have lost a legal hold" in on_database("sweep", "--once").why
     assert "may have lost a legal hold" in on_database("archive", "--to", tmp_path, "--older-than-days", 1).why
 

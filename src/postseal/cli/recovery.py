@@ -129,6 +129,8 @@ def restore_database(session: Session, *, archive: Path, sha256: str | None, all
     report = restored.report
     for name in restored.skipped:
         say(f"warning: {name} is not part of postseal's schema, so it was not restored. Its data stays in the archive.")
+    for name in restored.paused:
+        say(f"warning: tenant {name} is paused, because its move or deletion was unfinished. See docs/recovery.md.")
     result = {
         "database": restored.database,
         "takenAtMs": manifest.taken_at_ms,

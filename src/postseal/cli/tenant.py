@@ -98,7 +98,7 @@ def move_tenant(
     if to is None and not force:
         raise UsageError(
             "Only the target can confirm that it does not serve the tenant. Name it with --to. If it is down, and this "
-            "cell has had no failover or restore since the move began, use --force."
+            "cell has had no failover or restore since the move began, use --force. To abort a deletion, use --force."
         )
     settings = _load_target(session, to) if to else None
     with _reporting_pause(advice), session.access(as_owner=True) as here:

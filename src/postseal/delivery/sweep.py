@@ -29,7 +29,7 @@ from postseal.database.access import Access
 from postseal.database.embedded import Disk
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection, execute_indexed
-from postseal.delivery.failover import find_rollback
+from postseal.delivery.failover import find_rollback, has_unrecorded_rollback
 from postseal.errors import AdminError, Reason
 from postseal.logs import Throttle, cause_of
 from postseal.registry.feed import FeedKey, trim
@@ -166,13 +166,16 @@ async def explain_suspension(connection: Connection, grace_hours: int) -> str | 
     """Say why no payload may be deleted yet, or return None outside the grace period."""
     if not grace_hours or (went_back := await find_rollback(connection)) is None:
         return None
-    [[now]] = await (await connection.execute("SELECT now()")).fetchall()
+    [[now, is_standby]] = await (await connection.execute("SELECT now(), pg_is_in_recovery()")).fetchall()
     grace = timedelta(hours=grace_hours)
     if abs(now - went_back) >= grace:  # A time from a clock that was far ahead must not stop deletion for good.
         return None
+    end = f"{went_back + grace:%Y-%m-%d %H:%M:%SZ}"
+    if not is_standby and await has_unrecorded_rollback(connection):
+        end = f"{grace_hours} hours after `postseal serve` starts"
     return (
-        f"Deletion and archiving wait until {went_back + grace:%Y-%m-%d %H:%M:%SZ}, because a failover or a restore "
-        "may have lost a legal hold. Check `postseal hold list`. To continue sooner, set sweep_grace_hours to 0."
+        f"Deletion and archiving wait until {end}, because a failover or a restore may have lost a legal hold. "
+        "Check `postseal hold list`. To continue sooner, set sweep_grace_hours to 0."
     )
 
 

@@ -78,6 +78,7 @@ COMPRESSION = 1  # the fastest level, because signatures and digests hardly comp
 LOCK_WAIT_MS = 60_000
 MAX_MANIFEST_BYTES = 16 * 1024 * 1024
 NOT_EMPTY = "The database {} is not empty. Restore into a new database, or use a new --data-dir without database_url."
+NEEDS_BACKUP = "Use a folder that `postseal backup` has written, and restore into a new, empty database."
 FOREIGN_TABLE = (
     "The role {role} may not use postseal.{name}, which belongs to {owner}. "
     "If it is not part of postseal, drop it or move it to another schema. Otherwise make {role} its owner."
@@ -433,6 +434,7 @@ UPDATE credentials SET timeline = 0 WHERE timeline > (TABLE newest)
 WITHDRAW_INVITATIONS: LiteralString = """
 UPDATE invitations SET expires_at = 'epoch' WHERE keyid IS NULL AND clock_timestamp() < expires_at
 """
+PAUSED_TENANTS: LiteralString = "SELECT tenant FROM fences WHERE state NOT IN ('moved', 'deleted') ORDER BY tenant"
 # A fleet code can be part of an installer or an image and cannot be issued again, so the operator decides.
 VALID_FLEET_CODES: LiteralString = """
 SELECT tenant || '/' || fleet FROM fleet_codes
@@ -453,6 +455,7 @@ class Restored:
     database: str
     missing_logins: list[str]  # application logins that are void, because their role was dropped or is missing
     fleet_codes: list[str]  # each valid `tenant/name`, which may have been revoked or used up since the backup
+    paused: list[str]  # each tenant whose move or deletion was unfinished at the time of the backup
     skipped: list[str]  # each `table` and `table.column` that an administrator had added to postseal's schema
     report: Report
 
@@ -588,11 +591,12 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
             await record_event(connection, tenant=None, account=account, action="database.restore", detail=detail)
             missing_logins = [login async for (login,) in await connection.execute(MISSING_LOGINS)]
             fleet_codes = [name async for (name,) in await connection.execute(VALID_FLEET_CODES)]
+            paused = [tenant async for (tenant,) in await connection.execute(PAUSED_TENANTS)]
             # A service may have reconnected during the load.
             _require_no_service(access, await (await connection.execute(CONNECTED_ROLES)).fetchall())
             with reporting_slow_commit():
                 witness.require_commit((await connection.execute("COMMIT")).statusmessage)
-        return Restored(manifest, connection.info.dbname, missing_logins, fleet_codes, skipped, report)
+        return Restored(manifest, connection.info.dbname, missing_logins, fleet_codes, paused, skipped, report)
 
 
 async def _retry_while_locked(connection: Connection, statement: LiteralString | sql.Composed) -> bool:
@@ -617,7 +621,7 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
     if await (await connection.execute(IN_USE)).fetchone() == (True,):
         raise ArchiveError(NOT_EMPTY.format(connection.info.dbname))
     if missing := set(names) - manifest.rows.keys():
-        raise ArchiveError(f"{archive} lacks the table {min(missing)}. Restore into a new, empty database.")
+        raise ArchiveError(f"{archive} lacks the table {min(missing)}. {NEEDS_BACKUP}")
     await connection.execute(sql.SQL("TRUNCATE {}").format(tables))
 
     skipped = [*manifest.rows.keys() - names]
@@ -669,7 +673,8 @@ async def _load_table(connection: Connection, table: str, archive: Path, manifes
                 f"The rows of {table} {problem} ({type(error).__name__}). See PostgreSQL's log."
             ) from None
         if (count := cursor.rowcount) != manifest.rows[table]:
-            raise ArchiveError(f"{count} rows of {table} were loaded, but the manifest says {manifest.rows[table]}.")
+            problem = f"{count} rows of {table} were loaded, but the manifest says {manifest.rows[table]}"
+            raise ArchiveError(f"{problem}. The archive was changed, so use another copy.")
     return list(skipped.values())
 
 
