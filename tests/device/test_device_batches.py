@@ -174,7 +174,7 @@ def test_short_runs_send_a_backlog_with_fewer_permits_than_its_first_batch(
         (b"GET /v1/projects", 503, f"{SHORT_RUNS} raise `postseal device sync --retry-for`, or {STAY_CONNECTED}"),
         (BATCH, 502, "unchanged."),
         (b"GET /v1/projects", 403, "allow GET /v1/projects/*/streams/sensor."),
-        (b"GET /v1/projects", 302, "--code CODE`."),
+        (b"GET /v1/projects", 302, "unchanged."),
         (b"GET /v1/projects", 511, "between this machine and the service."),
         (b"GET /v1/projects", 407, "only Basic logins."),
     ],

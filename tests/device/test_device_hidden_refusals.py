@@ -256,6 +256,44 @@ def test_a_gateways_page_in_place_of_the_401_causes_a_recovery(
     assert plane.numbers("sensor") == ([1] if seems_expired or status < 500 else [])
 
 
+def replacing_errors(plane: Plane, status: int) -> Callable[[bytes], bytes]:
+    def respond(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return response if response[9:10] == b"2" else answer(f"{status} X", b"<html>")
+
+    return respond
+
+
+@pytest.mark.parametrize("status", [302, 404])
+@pytest.mark.parametrize("is_after_outage", [False, True])
+def test_a_credential_is_recovered_if_all_errors_get_one_status(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int, is_after_outage: bool
+):
+    """Regression: after an outage, each refusal began a pause, which held back the recovery forever."""
+    if is_after_outage:
+        monkeypatch.setattr(http, "REFUSALS_BEFORE_PAUSE", 1)
+    plane.query(EXPIRE)
+    use_unknown_credential(device)
+    send(device, 1)
+    with listening(between(plane.url, replacing_errors(plane, status))) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.sync(retry_for_s=0).acknowledged == 1
+
+
+def test_a_rotation_finishes_behind_a_login_page_after_the_old_key_has_ended(plane: Plane, device: Device):
+    old = device.status().identity.keyid
+    lose_response = between(plane.url, lambda request: forward(plane.url, request) and answer("502 X", b"<html>"))
+    with listening(lose_response) as port, pytest.raises(Unreachable):  # noqa: PT012 - the URL needs the port
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.rotate_key()
+    new = read_identity(device._store).rotating
+    plane.query("UPDATE keys SET accept_until = now() WHERE tenant = %s AND keyid = %s AND state = 'retiring'", old)
+    with listening(between(plane.url, replacing_errors(plane, 302))) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.rotate_key()
+    assert device.status().identity.keyid == new
+
+
 def test_a_neighbour_that_uses_up_the_addresses_permits_does_not_prevent_a_recovery(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

@@ -287,15 +287,15 @@ class StoredSession(Session):
                 return error.status == status
 
         seems_expired = time.time() * 1_000 >= self._read_own().credential_expires_ms
-        may_be_refusal = seems_expired or status <= HTTPStatus.FORBIDDEN
+        is_401, may_be_refusal = status == HTTPStatus.UNAUTHORIZED, seems_expired or status <= HTTPStatus.NOT_FOUND
         if time.monotonic() < self._check_at_s.get(status, 0.0) or current != doubted or not may_be_refusal:
             return
         self._check_at_s[status] = time.monotonic() + RENEWAL_RETRY_S
         with suppress(Unreachable, NotEnrolled):
-            # A gateway may refuse every request, or may have stopped doing so a moment ago. The service itself answers
-            # a GET of RECOVERY_PATH with 405, and never asks for a credential there.
-            needs_no_probe = seems_expired and status != HTTPStatus.UNAUTHORIZED
-            if needs_no_probe or (not is_refused(RECOVERY_PATH, None) and is_refused("/v1/device/kinds", doubted)):
+            # A gateway may demand its own login. The service itself responds to this request with 405.
+            if is_401 and is_refused(RECOVERY_PATH, None):
+                return
+            if (seems_expired and not is_401) or is_refused("/v1/device/kinds", doubted):  # The fault may be over.
                 self.recover_credential(http)
 
     def recover_credential(self, http: HttpClient) -> None:
@@ -557,8 +557,8 @@ class Renewer:
         self._keys.give_to_owner(key.keyid)  # The key of an interrupted rotation may have been restored by root.
         try:
             reason = self._register(key, signer, identity)
-        except HiddenRefusal:  # The rotation stays recorded, because the service may have accepted the key.
-            if not self._register_after_restore(key, identity, key.keyid):
+        except ForeignResponse as error:  # The rotation stays recorded, because the service may have accepted the key.
+            if error.status > HTTPStatus.CONFLICT or not self._register_after_restore(key, identity, key.keyid):
                 raise
             reason = ""
         if reason == Reason.KEY_UNKNOWN and self._register_after_restore(key, identity):

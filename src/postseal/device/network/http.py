@@ -303,6 +303,7 @@ class HttpClient:
         self.on_delay: Callable[[Unreachable], object] = lambda _: None  # Gets a lasting refusal, except in an outage.
         self.on_refusal: Callable[[Unreachable], object] = lambda _: None  # Gets each refusal while the delay lasts.
         self.may_skip_pause = False  # Whether the next request ignores `Refusals`.
+        self._is_checking_credential = False
         self.session, self.connection = session, Connection(group=session)
         self.failover = Failover(self.connection, session.last_response, self.blames_address)
         self._lock = threading.Lock()
@@ -391,7 +392,12 @@ class HttpClient:
         """Check a credential that the service may have refused, and return whether the session now has another."""
         if not doubted:
             return False
-        self.session.check_credential(self, doubted, status)
+        # The refusal may have begun a pause, and only a working credential could end the series of refusals.
+        self._is_checking_credential = True
+        try:
+            self.session.check_credential(self, doubted, status)
+        finally:
+            self._is_checking_credential = False
         return self.session.endpoint()[1] != doubted
 
     def require_connection(self, url: str) -> None:
@@ -488,7 +494,7 @@ class HttpClient:
         """Repeat the request at the next address, as long as `Failover` blames the address for the failure."""
         outcomes, may_resume = list[Response | Unreachable](), True
         self.failover.start_request()
-        if not self.may_skip_pause:
+        if not (self.may_skip_pause or self._is_checking_credential):
             self.session.refusals.require_no_pause()
         while True:
             self.connection.was_suspended = self.failover.should_repeat = False

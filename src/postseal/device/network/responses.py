@@ -196,7 +196,7 @@ def foreign_response(status: int) -> RequestLost:
     if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT):
         advice = f"The service may be down. {RETRIES} ask its operator to check the service and its gateway or proxy."
     failure, hint = _STATUS_HINTS.get(status, (ForeignResponse, ""))
-    if status >= HTTPStatus.BAD_REQUEST and status not in _LOGIN_STATUSES:
+    if status not in _LOGIN_STATUSES:
         hint += " A proxy must pass the service's error responses through unchanged."
     return failure(status, advice + hint)
 
