@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, forward, listening
@@ -14,10 +15,11 @@ from postseal.correlation import new_correlation_id
 from postseal.device import Device, Unreachable, identity
 from postseal.device.enrolment import enrol
 from postseal.device.identity import read_identity
+from postseal.device.keys import KeyStore
 from postseal.device.network import http
 from postseal.device.receiving import claims
 from postseal.device.storage.home import Home
-from postseal.errors import Reason
+from postseal.errors import KeyUnusable, Reason
 from postseal.registry.authentication import Authenticator, RateLimited
 from postseal.wire.proofs import generate_credential
 from until import until
@@ -264,20 +266,38 @@ def replacing_errors(plane: Plane, status: int) -> Callable[[bytes], bytes]:
     return respond
 
 
-@pytest.mark.parametrize("status", [302, 404])
-@pytest.mark.parametrize("is_after_outage", [False, True])
+@pytest.mark.parametrize(("status", "is_after_outage"), [(302, False), (404, False), (302, True), (403, True)])
 def test_a_credential_is_recovered_if_all_errors_get_one_status(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int, is_after_outage: bool
 ):
     """Regression: after an outage, each refusal began a pause, which held back the recovery forever."""
     if is_after_outage:
         monkeypatch.setattr(http, "REFUSALS_BEFORE_PAUSE", 1)
+        monkeypatch.setattr(http, "REFUSAL_PAUSE_S", 600)
     plane.query(EXPIRE)
     use_unknown_credential(device)
     send(device, 1)
     with listening(between(plane.url, replacing_errors(plane, status))) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         assert device.sync(retry_for_s=0).acknowledged == 1
+
+
+def test_a_device_whose_requests_succeed_asks_for_no_recovery(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 600)
+    device.sync()
+    requests = list[bytes]()
+    with gateway(plane, device, lambda request: requests.append(request) or 404), pytest.raises(Unreachable):
+        device.receive(print)
+    assert [request for request in requests if b"/recovery" in request] == []
+
+
+def test_an_unusable_key_is_not_blamed_for_a_login_page(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    send(device, 1)
+    monkeypatch.setattr(KeyStore, "find", Mock(side_effect=KeyUnusable("the keyring is locked")))
+    with gateway(plane, device, lambda _: 302), pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
 
 
 def test_a_rotation_finishes_behind_a_login_page_after_the_old_key_has_ended(plane: Plane, device: Device):

@@ -405,8 +405,8 @@ def test_an_outage_does_not_multiply_the_upkeep(plane: Plane, device: Device, mo
         for _ in range(3):
             with pytest.raises(Unreachable):
                 device.sync(retry_for_s=0)
-    # The kinds, the report, one request for the key and two for the credential after a 403, and each stream.
-    assert len([request for request in requests if b"/envelopes" not in request]) == 5 + len(PROJECTS)
+    # The kinds, the report, a check of the key after the report's 403, and each stream.
+    assert len([request for request in requests if b"/envelopes" not in request]) == 3 + len(PROJECTS)
     assert [condition.subject for condition in device.status().conditions] == ["sending", "outbox"]
 
 

@@ -172,7 +172,6 @@ def test_a_long_request_for_the_kinds_delays_the_next_by_at_most_a_minute(
     """The pause was ten times the request's duration, also after a success or a suspension."""
     device.send("acme.unknown", {})
     device.sync()
-    monkeypatch.setattr("postseal.device.identity.StoredSession.check_credential", lambda *_: None)  # It asks too.
     clock, requests = SimpleNamespace(now_s=time.monotonic() + 60), list[bytes]()
     for module in (sync, sender, http):
         monkeypatch.setattr(module, "time", SimpleNamespace(**vars(time) | {"monotonic": lambda: clock.now_s}))

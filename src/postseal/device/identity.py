@@ -274,7 +274,8 @@ class StoredSession(Session):
     def check_credential(self, http: HttpClient, doubted: str, status: int) -> None:
         """Try a recovery, which the service grants only after an expiry or a restore.
 
-        A status of an outage or a rate limit counts only if the credential seems expired by the local clock.
+        A status other than 401 counts if the credential seems expired. The local clock may be behind, so a status up
+        to 404 also counts if no request has succeeded in RENEWAL_RETRY_S.
         The previous credential is not tried: its success would not show that the service refuses the current one.
         Each status gets one try in RENEWAL_RETRY_S. A failure is not raised: the caller's error has better advice.
         """
@@ -287,15 +288,19 @@ class StoredSession(Session):
                 return error.status == status
 
         seems_expired = time.time() * 1_000 >= self._read_own().credential_expires_ms
-        is_401, may_be_refusal = status == HTTPStatus.UNAUTHORIZED, seems_expired or status <= HTTPStatus.NOT_FOUND
+        is_cut_off = time.monotonic() >= self.last_response.at_s + RENEWAL_RETRY_S
+        is_401 = status == HTTPStatus.UNAUTHORIZED
+        may_be_refusal = is_401 or seems_expired or (is_cut_off and status <= HTTPStatus.NOT_FOUND)
         if time.monotonic() < self._check_at_s.get(status, 0.0) or current != doubted or not may_be_refusal:
             return
         self._check_at_s[status] = time.monotonic() + RENEWAL_RETRY_S
-        with suppress(Unreachable, NotEnrolled):
+        # An unusable key is the better explanation only if the credential is likely to need a recovery.
+        with suppress(Unreachable, NotEnrolled), nullcontext() if is_401 or seems_expired else suppress(KeyUnusable):
             # A gateway may demand its own login. The service itself responds to this request with 405.
             if is_401 and is_refused(RECOVERY_PATH, None):
                 return
-            if (seems_expired and not is_401) or is_refused("/v1/device/kinds", doubted):  # The fault may be over.
+            # A second request shows whether the refusal was brief, or concerns only one path.
+            if (seems_expired and not is_401) or is_refused("/v1/device/kinds", doubted):
                 self.recover_credential(http)
 
     def recover_credential(self, http: HttpClient) -> None:
