@@ -30,6 +30,8 @@ async def test_the_status_reports_alerts_that_no_worker_delivers(watched: Watche
     assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
     watched.execute("UPDATE queue SET due_at = now() - interval '6 minutes'")
     assert "check that a worker runs" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+    watched.execute("UPDATE alert_feeds SET evaluated_at = now() - interval '30 minutes'")
+    assert "check that `serve` runs" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
 
 
 async def test_a_full_disk_stops_only_the_alerts_after_its_own(watched: Watched, access: Access):

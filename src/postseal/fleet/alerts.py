@@ -557,17 +557,17 @@ SELECT nullif(f.evaluated_at, '-infinity') AS evaluated_at, f.project, f.destina
            'most ' || %(max_changes)s || ' alerts. If `waiting` does not fall, check that `serve` runs, that it has '
            'the file of the tenant''s signing key, and that the destination is not full. See `alerts_not_pushed` in '
            'the log of `serve`'
-    WHEN (
-        SELECT due_at < now() - interval '5 minutes' FROM queue
-        WHERE tenant = d.tenant AND stream = d.stream ORDER BY sequence LIMIT 1
-    ) THEN 'a delivery to the destination is over 5 minutes late: check that a worker runs, and see '
-           '`postseal destination list` for a pause'
     WHEN coalesce(nullif(f.evaluated_at, '-infinity'), t.created_at)
          NOT BETWEEN now() - interval '10 minutes' AND now() + interval '10 minutes'
     THEN 'alerts have not been evaluated for over 10 minutes: check that `serve` runs and does not keep restarting'
     WHEN cardinality(f.failed_kinds) > 0
     THEN 'the last evaluation failed for ' || array_to_string(f.failed_kinds, ', ')
          || ', so those alerts are out of date: see `alerts_not_evaluated` in the log of `serve`'
+    WHEN (
+        SELECT due_at < now() - interval '5 minutes' FROM queue
+        WHERE tenant = d.tenant AND stream = d.stream ORDER BY sequence LIMIT 1
+    ) THEN 'a delivery to the destination is over 5 minutes late: check that a worker runs, and see '
+           '`postseal destination list` for a pause'
 END AS problem
 FROM tenants t
 LEFT JOIN alert_feeds f ON f.tenant = t.tenant
