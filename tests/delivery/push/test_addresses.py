@@ -182,3 +182,10 @@ def test_denied_networks_override_allowed_networks() -> None:
         assert is_refused(ip_address(text), [ip_network("10.0.0.0/8")], denied)
     for text in ("1.1.2.1", "10.2.0.1"):
         assert not is_refused(ip_address(text), [ip_network("10.0.0.0/8")], denied)
+
+
+@pytest.mark.parametrize("text", ["0.0.0.0", "::", "::ffff:0.0.0.0"])  # noqa: S104 - nothing listens here
+def test_denying_loopback_also_denies_the_unspecified_address(text: str) -> None:
+    """Regression: Linux connects it to loopback, so a tenant could post to the service's own machine."""
+    everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
+    assert is_refused(ip_address(text), everything, [ip_network("127.0.0.0/8"), ip_network("::1/128")])

@@ -71,6 +71,8 @@ _SPECIAL = tuple(
     )
 )
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
+# Linux connects the unspecified addresses to loopback.
+_LOOPBACK_FOR = {IPv4Address(0): IPv4Address("127.0.0.1"), IPv6Address(0): IPv6Address("::1")}
 _NAT64 = IPv6Network("64:ff9b::/96")
 _LOCAL_NAT64 = IPv6Network("64:ff9b:1::/48")
 _IPV4_COMPATIBLE = IPv6Network("::/96")
@@ -174,7 +176,7 @@ def is_refused(address: Address, allowed: Sequence[Network] = (), denied: Sequen
     if isinstance(address, IPv6Address) and address.scope_id is not None:
         return True  # A scoped address belongs to a link, not to a network that could be allowed.
     return any(
-        any(target in network for network in denied)
+        any(target in network or _LOOPBACK_FOR.get(target, target) in network for network in denied)
         or not (_is_public(target) or any(target in network for network in allowed))
         for target in _targets(address)
     )
