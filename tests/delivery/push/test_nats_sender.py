@@ -122,6 +122,7 @@ async def test_sender_reports_failures_that_a_smaller_batch_may_avoid(broker: Br
         sender._timeout_s = 0.1
         failed = await sender.send(push("silent"))
         assert (failed.code, failed.ours) == (Code.SEND_TIMEOUT, True)
+        assert "the tenant's stream exists" in str(failed.advice)
 
 
 async def test_sender_logs_a_missing_stream_once_for_each_tenant(broker: Broker):

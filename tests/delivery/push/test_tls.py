@@ -32,7 +32,7 @@ from receivers import (
 from certificates import Authority, make_authority
 from postseal import limits
 from postseal.delivery.push import connections
-from postseal.delivery.push.http import classify_error
+from postseal.delivery.push.http import CLOSED_IN_HANDSHAKE, classify_error
 from postseal.delivery.push.responses import Response
 from postseal.delivery.push.tls import HandshakeThreads
 from postseal.errors import StartupError
@@ -152,7 +152,7 @@ async def test_server_without_tls():
     async with receiving(response(400), close_after(), hang, parse=False) as receiver:
         url = f"https://127.0.0.1:{receiver.port}/"
         assert "does not use TLS" in str((await push(url)).advice)
-        assert await push(url) == AttemptResult(Code.CONNECT_FAILED)
+        assert await push(url) == AttemptResult(Code.CONNECT_FAILED, advice=CLOSED_IN_HANDSHAKE)
         assert await push(url, connect_timeout_s=0.2) == AttemptResult(Code.CONNECT_TIMEOUT)
 
 

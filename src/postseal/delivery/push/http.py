@@ -422,6 +422,12 @@ def _parse_date(date: str) -> float | None:
     return None
 
 
+CLOSED_IN_HANDSHAKE = (
+    "The receiver closed the connection before the request. "
+    "Check that it is running, offers TLS 1.2 or newer, and requires no client certificate."
+)
+
+
 def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool) -> AttemptResult:
     """Turn an exception into the result of an attempt.
 
@@ -460,7 +466,8 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             advice = "This machine has no route to the receiver. Check the URL and the network, or set egress_proxy."
             return AttemptResult(failed, ours=not sent, advice=advice)
         case OSError() if error.errno not in OUT_OF_RESOURCES:
-            return AttemptResult(failed)
+            is_in_handshake = isinstance(error, ConnectionResetError) and not connected
+            return AttemptResult(failed, advice=CLOSED_IN_HANDSHAKE if is_in_handshake else None)
         case _:  # Out of resources, or a bug. The message may quote a secret, so it is not logged.
             log_error("push_failed", error, "error")
             return AttemptResult(Code.SENDER_FAILED, ours=isinstance(error, OSError) and not sent)

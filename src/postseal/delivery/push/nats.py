@@ -105,10 +105,10 @@ class NatsSender:
             async with asyncio.timeout(self._timeout_s), self._using(request.tenant) as client:
                 result = await self._publish(client, request, target[1])
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
-            advice = f"NATS cannot be used, because {broker.describe(error)}.".replace(
-                "nats_url", "nats_deliveries_url"
-            )
-            code = Code.SEND_TIMEOUT if client and isinstance(error, TimeoutError) else Code.CONNECT_FAILED
+            cause, code = broker.describe(error).replace("nats_url", "nats_deliveries_url"), Code.CONNECT_FAILED
+            advice = f"NATS cannot be used, because {cause}."
+            if client and isinstance(error, TimeoutError):  # Across accounts, 2.9 does not report a missing stream.
+                code, advice = Code.SEND_TIMEOUT, f"{advice} Also check that the tenant's stream exists."
             result = AttemptResult(code, ours=True, advice=advice)
         self._http.log_advice(request, result)
         return result
