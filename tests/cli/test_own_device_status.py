@@ -109,6 +109,17 @@ def test_receive_says_why_a_device_with_a_conflict_takes_no_commands(device: Mac
     assert (ran.code, ran.err.count("takes no commands")) == (1, 1)
 
 
+def test_status_shows_a_fault_once_although_its_subjects_met_it_at_different_times(
+    device: Machine, monkeypatch: pytest.MonkeyPatch
+):
+    conditions = own_device.Home(device.home).conditions
+    conditions.report("sending", "unreachable", "the service is down", "Wait.")
+    with monkeypatch.context() as earlier:
+        earlier.setattr(time, "time_ns", Mock(return_value=time.time_ns() - 3_600 * 10**9))
+        conditions.report("receiving", "unreachable", "the service is down", "Wait.")
+    assert device("status").out.count("! the service is down") == 1
+
+
 def test_status_shows_a_refusal_without_an_earlier_outage_and_its_advice_once(device: Machine):
     conditions = own_device.Home(device.home).conditions
     conditions.report("checking streams", "unreachable", "checking streams: connection refused", "Check the network.")

@@ -669,13 +669,13 @@ def _print_status(status: Status) -> None:
     columns = ("project", "pending", "last sequence")
     rows = [(stream.project, stream.pending, stream.next - 1) for stream in status.streams]
     print_table([dict(zip(columns, row, strict=True)) for row in rows], columns)
-    now_ms, by_advice = time.time_ns() // 1_000_000, dict[str, list[str]]()
+    now_ms, by_advice = time.time_ns() // 1_000_000, dict[str, dict[str, str]]()
     for condition in status.conditions:
         since_ms = condition.since_ms or 0
         duration = f" (for {age((now_ms - since_ms) // 1_000)})" if CLOCK_SET_MS <= since_ms <= now_ms else ""
-        by_advice.setdefault(condition.advice, []).append(f"! {condition.text}{duration}")
+        by_advice.setdefault(condition.advice, {}).setdefault(condition.text, f"! {condition.text}{duration}")
     for advice, lines in by_advice.items():
-        for count, line in enumerate(dict.fromkeys(lines)):  # Several subjects report a full disk.
+        for count, line in enumerate(lines.values()):  # Several subjects report a full disk.
             echo(f"{line}. {'The same advice applies.' if count else advice}" if advice else line)
 
 
