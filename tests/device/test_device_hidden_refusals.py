@@ -236,7 +236,7 @@ def test_a_long_poll_does_not_keep_the_only_connection(plane: Plane, device: Dev
 
 @pytest.mark.parametrize(
     ("status", "seems_expired"),
-    [(200, True), (302, True), (403, True), (500, True), (503, True), (302, False), (403, False), (500, False)],
+    [*((each, True) for each in (200, 302, 403, 405, 500, 503)), (302, False), (403, False), (500, False)],
 )
 def test_a_gateways_page_in_place_of_the_401_causes_a_recovery(
     plane: Plane, device: Device, status: int, seems_expired: bool
@@ -312,6 +312,20 @@ def test_a_rotation_finishes_behind_a_login_page_after_the_old_key_has_ended(pla
         set_url(device, f"http://127.0.0.1:{port}")
         device.rotate_key()
     assert device.status().identity.keyid == new
+
+
+def test_a_recovery_waits_for_the_rate_limit_that_the_401_has_used_up(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: each admitted request got a 401, and the recovery gave up before the limit admitted the next."""
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 3_600.0)
+    plane.query(EXPIRE)
+    use_unknown_credential(device)
+    refusals = [answer("503 X", b"<html>")] * (http.THROTTLED_REPEATS + 2)
+    limit = between(plane.url, lambda request: refusals.pop() if refusals and b"/recovery" in request else None)
+    with listening(limit) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device._workers.upkeep.http.get("/v1/device/kinds").problem is None
 
 
 def test_a_neighbour_that_uses_up_the_addresses_permits_does_not_prevent_a_recovery(

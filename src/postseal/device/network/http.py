@@ -185,6 +185,7 @@ class Session:
     # Called after each small request with its start and end by `uptime_s`, and with the wait of a long poll or 0.
     on_latency: Callable[[float, float, float], object] = lambda _requested_s, _received_s, _wait_s: None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
+    unauthenticated_s = -math.inf  # When the service last refused a credential. `last_response` omits that.
     has_hidden_limit = False  # Set if a repeat gets through after a refusal or a disconnect, until a wait fails.
     is_nonce_removed = False  # Whether the latest response lacked the nonce. Some gateways remove unknown headers.
     _wait_failed_s = -math.inf  # When a wait for a limit last failed.
@@ -218,7 +219,8 @@ class Session:
         """
         if started_s <= self._wait_failed_s + NO_WAITS_S:
             return False
-        deadline_s = min(self.last_response.at_s + LIMIT_WAIT_S, started_s + 3 * LIMIT_WAIT_S)
+        responded_s = max(self.last_response.at_s, self.unauthenticated_s)
+        deadline_s = min(responded_s + LIMIT_WAIT_S, started_s + 3 * LIMIT_WAIT_S)
         if started_s < deadline_s <= time.monotonic():
             self._wait_failed_s, self.has_hidden_limit = deadline_s, False
         return time.monotonic() < deadline_s
@@ -366,7 +368,8 @@ class HttpClient:
             try:
                 response = self._transmit(method, url, path, body, headers, wait_s)
             except ForeignResponse as error:
-                may_hide_401 = error.status <= HTTPStatus.NOT_FOUND or responses.is_outage(error.status)
+                # nginx responds with 405 if a POST reaches a static error page.
+                may_hide_401 = error.status <= HTTPStatus.METHOD_NOT_ALLOWED or responses.is_outage(error.status)
                 if may_hide_401 and attempt == 0 and self._replace_credential(credential, error.status):
                     continue
                 raise
@@ -379,6 +382,7 @@ class HttpClient:
             if credential is None or response.reason != Reason.UNAUTHENTICATED:
                 return response
             refused.append(credential)
+            self.session.unauthenticated_s = time.monotonic()
             self.session.switch_credential(credential)
         advice = (
             "If all devices are affected, check that the service uses the right database."
