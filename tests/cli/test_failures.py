@@ -222,7 +222,8 @@ def test_a_refused_login_of_the_owner_has_no_unknown_outcome(
 ) -> None:
     with pytest.raises(SystemExit), one_line_errors():
         asyncio.run(connect(make_conninfo(access.owner, password=CANARY), prepare=False))
-    assert re.fullmatch(r'postseal: cannot reach the database: .* failed for user "\w+"\n', capsys.readouterr().err)
+    expected = r'postseal: cannot reach the database: .* failed for user "\w+"\. Check the user [^.]*\n'
+    assert re.fullmatch(expected, capsys.readouterr().err)
 
 
 def test_a_refused_login_after_earlier_work_has_an_unknown_outcome(
