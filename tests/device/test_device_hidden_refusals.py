@@ -300,6 +300,14 @@ def test_an_unusable_key_is_not_blamed_for_a_login_page(plane: Plane, device: De
         device.sync(retry_for_s=0)
 
 
+def test_a_rotation_tries_no_other_signer_during_an_outage(plane: Plane, device: Device):
+    requests = list[bytes]()
+    with gateway(plane, device, lambda request: requests.append(request) or 502), pytest.raises(Unreachable):
+        device.rotate_key()
+    signers = {keyid for request in requests for keyid in re.findall(rb'keyid="(.+?)"', request)}
+    assert signers == {device.status().identity.keyid.encode()}
+
+
 def test_a_rotation_finishes_behind_a_login_page_after_the_old_key_has_ended(plane: Plane, device: Device):
     old = device.status().identity.keyid
     lose_response = between(plane.url, lambda request: forward(plane.url, request) and answer("502 X", b"<html>"))

@@ -107,7 +107,8 @@ class NatsSender:
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             cause, code = broker.describe(error).replace("nats_url", "nats_deliveries_url"), Code.CONNECT_FAILED
             advice = f"NATS cannot be used, because {cause}."
-            if client and isinstance(error, TimeoutError):  # Across accounts, 2.9 does not report a missing stream.
+            # nats-server 2.9 does not report a missing stream in another account.
+            if client and isinstance(error, TimeoutError):
                 code, advice = Code.SEND_TIMEOUT, f"{advice} Also check that the tenant's stream exists."
             result = AttemptResult(code, ours=True, advice=advice)
         self._http.log_advice(request, result)

@@ -185,7 +185,7 @@ class Session:
     # Called after each small request with its start and end by `uptime_s`, and with the wait of a long poll or 0.
     on_latency: Callable[[float, float, float], object] = lambda _requested_s, _received_s, _wait_s: None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
-    unauthenticated_s = -math.inf  # When the service last refused a credential. `last_response` omits that.
+    unauthenticated_s = -math.inf  # When the service last refused a credential. `last_response` ignores a 401.
     has_hidden_limit = False  # Set if a repeat gets through after a refusal or a disconnect, until a wait fails.
     is_nonce_removed = False  # Whether the latest response lacked the nonce. Some gateways remove unknown headers.
     _wait_failed_s = -math.inf  # When a wait for a limit last failed.
