@@ -12,7 +12,7 @@ from postseal.correlation import text
 from postseal.database.access import Access
 from postseal.errors import Reason, Refusal
 from postseal.ingest.commit import Committer
-from postseal.ingest.receive import BYTES_PER_EXTRA_PERMIT, MAX_BATCH_LINES
+from postseal.ingest.receive import BYTES_PER_EXTRA_PERMIT, MAX_BATCH_LINES, Inbound
 from postseal.ingest.store import AuditOnly
 from postseal.registry.authentication import RateLimited, Role, caller_key
 from postseal.service.compose import running_service
@@ -95,7 +95,7 @@ async def test_a_body_that_is_refused_as_a_whole_costs_its_size(access: Access, 
     """The service reads and hashes it all the same."""
     inbound = device.inbound((b"x" * BYTES_PER_EXTRA_PERMIT + b"\n") * 101)
     if fault == "role":
-        inbound = replace(inbound, caller=replace(inbound.caller, role=Role.CONSUMER, device=None))
+        inbound = Inbound(replace(inbound.caller, role=Role.CONSUMER, device=None), inbound.body)
     async with running_service(Settings(sync_burst=1_000, sync_permits_per_s=0.001), access) as service:
         if fault == "adapter":
             await service.inbox.refuse(inbound, Reason.BODY_TOO_LARGE, "")

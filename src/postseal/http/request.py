@@ -164,8 +164,6 @@ class Request:
         authorizations: list[bytes] = []
         types: list[bytes] = []
         forwarded: list[bytes] = []
-        # The parser keeps trailing whitespace, which is not part of a value (RFC 9110, section 5.5).
-        scope["headers"] = [(name, value.rstrip(b" \t")) for name, value in scope["headers"]]
         for name, value in scope["headers"]:
             if name == b"authorization":
                 authorizations.append(value)

@@ -638,13 +638,15 @@ class HttpConnection(asyncio.BufferedProtocol):
     def _set_tenant(self, tenant: str | None) -> None:
         if self._is_closed:
             return
+        request = self._handler[1] if tenant and self._handler else None
+        key = caller_key(request.caller) if request and request.caller else None
+        if request and key and request.scope["path"] == CLAIM_PATH:
+            self._limiter.claiming[self] = None
+        if key and self.groups[1] == (tenant, key):  # The previous request had the same caller.
+            return
         self.tenant = tenant
-        caller = tenant and self._handler and self._handler[1].caller
-        key = caller_key(caller) if caller else None
         self.groups = (tenant,), (tenant, key), (tenant, key, self.network)
         self._limiter.by_tenant.assign(self, tenant or UNKNOWN_TENANT)
-        if caller and self._handler and self._handler[1].scope["path"] == CLAIM_PATH:
-            self._limiter.claiming[self] = None
         if tenant is None:
             self._limiter.anonymous.assign(self, self.network)
         else:

@@ -12,9 +12,11 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import islice
+from typing import cast
 
 import psycopg
 import structlog
+from msgspec import Struct
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
@@ -73,12 +75,11 @@ TRACED_EVENTS = 100
 _log: FilteringBoundLogger = structlog.get_logger("postseal.commit")
 
 
-@dataclass(slots=True)
-class _Submission:
+class _Submission(Struct):
     entries: Sequence[Entry]
     size: int
     verdicts: asyncio.Future[list[Verdict | None]]
-    submitted_s: float = field(default_factory=time.monotonic)
+    submitted_s: float
 
 
 @dataclass(slots=True)
@@ -154,25 +155,30 @@ class Committer:
         try:
             verdicts = await self._submit(entries)
             give_up_s = time.monotonic() + LOCKED_WAIT_S
-            while not all(verdicts) and time.monotonic() < give_up_s:
+            while not all(verdicts):
+                if time.monotonic() >= give_up_s:
+                    raise Unavailable("another transaction has locked the stream or the feed")
                 await asyncio.sleep(LOCKED_RETRY_S)
                 skipped = [entry for entry, verdict in zip(entries, verdicts, strict=True) if verdict is None]
                 retried = iter(await self._submit(skipped))
                 verdicts = [verdict or next(retried) for verdict in verdicts]
         except Unavailable as error:
-            return _fill_in(verdicts, entries, error)
-        return _fill_in(verdicts, entries, Unavailable("another transaction has locked the stream or the feed"))
+            return [
+                verdict or unavailable(entry.correlation_id, entry.event_identity).with_cause(error)
+                for entry, verdict in zip(entries, verdicts, strict=True)
+            ]
+        return cast("list[Verdict]", verdicts)
 
     async def _submit(self, entries: Sequence[Entry]) -> list[Verdict | None]:
         """Queue the entries once. An entry's verdict is None if its stream or feed is locked elsewhere."""
         tenant = entries[0].caller.tenant if entries else ""  # Probes have their own queue.
         queue = self._queues.get(tenant) or _TenantQueue()
         share = QUEUE_ENTRIES // (len(self._queues) + (tenant not in self._queues))
-        size = len(entries) + sum(len(entry.payload) // ENTRY_BYTES for entry in entries if isinstance(entry, Arrival))
+        size = sum([1 + len(entry.payload) // ENTRY_BYTES if isinstance(entry, Arrival) else 1 for entry in entries])
         if self._is_stopping or (queue.size and queue.size + size > share):
             problem = "the tenant's commit queue is full, or the service is stopping: retry later"
             raise Unavailable(problem, is_excess=not self._is_stopping)
-        submission = _Submission(entries, size, asyncio.get_running_loop().create_future())
+        submission = _Submission(entries, size, asyncio.get_running_loop().create_future(), time.monotonic())
         self._queues[tenant] = queue
         queue.submissions.append(submission)
         queue.size += size
@@ -241,13 +247,6 @@ class Committer:
             self._metrics.group_entries.observe(sum(len(submission.entries) for submission in submissions))
             self._metrics.group_wait.observe(now_s - min(submission.submitted_s for submission in submissions))
         return submissions
-
-
-def _fill_in(verdicts: list[Verdict | None], entries: Sequence[Entry], cause: Unavailable) -> list[Verdict]:
-    return [
-        verdict or unavailable(entry.correlation_id, entry.event_identity).with_cause(cause)
-        for entry, verdict in zip(entries, verdicts, strict=True)
-    ]
 
 
 def _fail(submissions: list[_Submission], error: Unavailable) -> None:

@@ -29,6 +29,7 @@ from operator import call
 from typing import Any
 
 import structlog
+from msgspec import Struct
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
@@ -75,14 +76,16 @@ WINDOW_S = 60.0
 _log: FilteringBoundLogger = structlog.get_logger("postseal.audit")
 
 
-@dataclass(frozen=True, slots=True)
-class Inbound:
+class Inbound(Struct, frozen=True):
     """An authenticated request whose body is within the size limit."""
 
     caller: Caller
-    body: bytes = field(repr=False)
-    reauthenticate: Callable[[], Awaitable[object]] | None = field(default=None, repr=False)
+    body: bytes
+    reauthenticate: Callable[[], Awaitable[object]] | None = None
     """`Authenticator.reauthenticate`. It runs before the commit, because validation can wait for a long time."""
+
+    def __repr__(self) -> str:
+        return f"Inbound({self.caller})"  # Keep the body and the credential out of logs.
 
 
 class Inbox:

@@ -24,10 +24,11 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
-from typing import LiteralString, NamedTuple, Protocol
+from typing import LiteralString, Protocol
 from uuid import UUID
 
 import structlog
+from msgspec import Struct
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
@@ -185,7 +186,7 @@ class RateLimited(Refused):
         self.correlation_id = correlation_id
 
 
-class _Proofs(NamedTuple):
+class _Proofs(Struct, frozen=True):
     """A device's proven peers, latest first, each with the time of its last signed request. They share a limit set."""
 
     limit_set: int = -1
@@ -193,10 +194,9 @@ class _Proofs(NamedTuple):
 
     def includes(self, network: str, now_s: float) -> bool:
         """Whether the `peer_key` counts as proven. The latest proof never expires, because a device can be idle."""
-        return any(
-            peer == network and (index == 0 or now_s - proven_s < PROVEN_S)
-            for index, (peer, proven_s) in enumerate(self.peers)
-        )
+        if self.peers and self.peers[0][0] == network:
+            return True
+        return any(peer == network and now_s - proven_s < PROVEN_S for peer, proven_s in self.peers)
 
 
 class Authenticator:
@@ -321,19 +321,20 @@ class Authenticator:
         """
         device, network = f"{caller.tenant}/{caller.device}", peer_key(peer)
         proofs = self._proven.peek(device) or _Proofs()
-        *reservable, shared = _other_limit_sets(proofs.limit_set)
         is_proven = proofs.includes(network, now_s := self._clock())
         if is_new and (is_proven or parse_address(peer)):
-            others = (each for each in proofs.peers if each[0] != network and now_s - each[1] < PROVEN_S)
+            others = [each for each in proofs.peers if each[0] != network and now_s - each[1] < PROVEN_S]
             peers = (network, now_s), *others
             limit_set = proofs.limit_set if proofs.peers else caller.limit_set
             self._proven.put(device, _Proofs(limit_set, peers[:PROVEN_PEERS]))
             self._reserved.discard((device, caller.limit_set))
         elif is_proven:
             peers = tuple((each, now_s if each == network else proven_s) for each, proven_s in proofs.peers)
-            self._proven.put(device, proofs._replace(peers=peers))
-        elif caller.limit_set == shared:
-            self._reserved.put((device, reservable[0]), network)
+            self._proven.put(device, _Proofs(proofs.limit_set, peers))
+        else:
+            *reservable, shared = _other_limit_sets(proofs.limit_set)
+            if caller.limit_set == shared:
+                self._reserved.put((device, reservable[0]), network)
 
     def peek(self, credential: str | None) -> Caller | None:
         """Return a cached caller, without verifying or charging."""
