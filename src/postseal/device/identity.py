@@ -280,28 +280,31 @@ class StoredSession(Session):
         Each status gets one try in RENEWAL_RETRY_S. A failure is not raised: the caller's error has better advice.
         """
         url, current = self.endpoint()
+        now_s = time.monotonic()
+        if current != doubted or now_s < self._check_at_s.get(status, 0.0):
+            return
 
-        def is_refused(path: str, credential: str | None) -> bool:
+        def is_refused(path: str = "/v1/device/kinds", credential: str | None = doubted) -> bool:
+            """Ask again, to see whether the refusal was brief or concerns only one path."""
             try:
                 return http.probe(url, path, credential) is None
             except ForeignResponse as error:  # For example, a redirect to a login page.
                 return error.status == status
 
-        seems_expired = time.time() * 1_000 >= self._read_own().credential_expires_ms
-        is_cut_off = time.monotonic() >= self.last_response.at_s + RENEWAL_RETRY_S
-        is_401 = status == HTTPStatus.UNAUTHORIZED
-        may_be_refusal = is_401 or seems_expired or (is_cut_off and status <= HTTPStatus.NOT_FOUND)
-        if time.monotonic() < self._check_at_s.get(status, 0.0) or current != doubted or not may_be_refusal:
-            return
-        self._check_at_s[status] = time.monotonic() + RENEWAL_RETRY_S
-        # An unusable key is the better explanation only if the credential is likely to need a recovery.
-        with suppress(Unreachable, NotEnrolled), nullcontext() if is_401 or seems_expired else suppress(KeyUnusable):
-            # A gateway may demand its own login. The service itself responds to this request with 405.
-            if is_401 and is_refused(RECOVERY_PATH, None):
-                return
-            # A second request shows whether the refusal was brief, or concerns only one path.
-            if (seems_expired and not is_401) or is_refused("/v1/device/kinds", doubted):
+        with suppress(Unreachable, NotEnrolled):
+            if status == HTTPStatus.UNAUTHORIZED:
+                self._check_at_s[status] = now_s + RENEWAL_RETRY_S
+                # A gateway may demand its own login. The service itself responds to the first request with 405.
+                if not is_refused(RECOVERY_PATH, None) and is_refused():
+                    self.recover_credential(http)
+            elif time.time() * 1_000 >= self._read_own().credential_expires_ms:
+                self._check_at_s[status] = now_s + RENEWAL_RETRY_S
                 self.recover_credential(http)
+            elif status <= HTTPStatus.NOT_FOUND and now_s >= self.last_response.at_s + RENEWAL_RETRY_S:
+                self._check_at_s[status] = now_s + RENEWAL_RETRY_S
+                with suppress(KeyUnusable):  # The credential is probably valid, so the key explains nothing.
+                    if is_refused():
+                        self.recover_credential(http)
 
     def recover_credential(self, http: HttpClient) -> None:
         """Replace an expired credential, if the service accepts the key. Raises Unreachable and NotEnrolled.
