@@ -622,6 +622,7 @@ async def test_an_abort_without_the_target_must_be_forced(cells: Cells) -> None:
     for options, active in (([], []), (["--force"], [cells.source])):
         aborted = await run_command(cells.source, "move", "--abort", *options)
         assert (aborted.returncode == 0) == bool(active), aborted.stderr
+        assert active or "To abort a deletion, use --force" in aborted.stderr
         assert cells.active() == active
 
 

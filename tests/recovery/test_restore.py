@@ -330,7 +330,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
     "a link": (lambda archive: (archive / "link").symlink_to("/"), "is not a regular file"),
     "older": (changed(schema_version=LATEST - 1), f"schema version {LATEST - 1}, older than this release's {LATEST}"),
     "newer": (changed(schema_version=LATEST + 1), f"schema version {LATEST + 1}, newer than this release's {LATEST}"),
-    "other tables": (changed(rows={"devices": 1}), "lacks the table"),
+    "other tables": (changed(rows={"devices": 1}), "lacks the table .* `postseal backup`"),
 }
 
 
@@ -370,7 +370,7 @@ DAMAGE |= {
     "half a gzip": (forged(gzip.compress(b"x" * 99)[:-9]), f"{ROWS} cannot be decompressed"),
     "other columns": (forged(gzip.compress(b"name\n")), "rows of devices do not fit the table"),
     "no rows": (forged(gzip.compress(b"")), "rows of devices do not fit the table"),
-    "a row less": (without_last_row, "0 rows of devices were loaded, but the manifest says 1"),
+    "a row less": (without_last_row, "0 rows of devices were loaded, but the manifest says 1. .* another copy"),
 }
 
 
