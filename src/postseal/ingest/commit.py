@@ -437,7 +437,7 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
 
     Each envelope sees the effects of the earlier ones, as if it had its own transaction.
     """
-    if entry.caller.tenant in group.fenced:
+    if entry.caller.tenant in group.fenced:  # The tenant is being moved or deleted.
         refusal = unavailable(entry.correlation_id, entry.event_identity)
         return replace(refusal, detail=str(TenantFenced()), is_fenced=True)
     if isinstance(entry, AuditOnly):

@@ -250,8 +250,8 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
     if request.adds_key:
         operator.warnings.add(
-            "this invitation does not revoke the old keys and credentials. They stay valid, but only for"
-            f" {operator.settings.rotation_overlap_hours:g} hours if the device's projects change."
+            "this invitation does not revoke the old keys and credentials. If the device's projects change,"
+            f" they expire after {operator.settings.rotation_overlap_hours:g} hours."
             " If you replace the hardware, first run `postseal key revoke` and `postseal credential revoke`,"
             " so that the old hardware cannot take commands"
         )
