@@ -483,9 +483,8 @@ async def test_rows_stay_until_the_bucket_returns_every_file(history: History, s
     ):
         faults = {(method, "manifest.json"): response}
         s3.fault = lambda request, faults=faults: faults.get((request.method, Path(request.path).name))
-        with pytest.raises(StorageError, match=problem) as raised:
-            await history.archive()
-        assert "hunter2" not in str(raised.value)
+        assert re.search(problem, failure := await history.failure())
+        assert "hunter2" not in failure
     assert contents(history.access) == before
 
 
@@ -541,8 +540,8 @@ async def test_a_part_that_cannot_be_listed_keeps_its_rows(history: History, s3:
 async def test_a_failed_transfer_names_the_way_around_a_slow_link(history: History, s3: S3, message: str) -> None:
     history.url = s3.url
     history.execute(SWEEP)
-    with patch.object(S3Store, "put", side_effect=OSError(message)), pytest.raises(StorageError, match="slow link"):
-        await history.archive()
+    with patch.object(S3Store, "put", side_effect=OSError(message)):
+        assert "slow link" in await history.failure()
 
 
 async def test_a_mistyped_prefix_is_not_taken_for_the_archive(history: History, s3: S3) -> None:
@@ -574,6 +573,33 @@ async def test_a_refused_object_does_not_stop_other_tenants(history: History, s3
     s3.objects.delete(s3.objects.list("beta").collect()[0]["path"])
     s3.fault = deny_acme
     assert re.search(r"/acme/.*AccessDenied.*\n.*/beta/.*is missing", await history.file_violations())
+
+
+async def test_a_body_limit_stops_only_its_tenant_and_an_outage_ends_the_run(history: History, s3: S3) -> None:
+    history.url, history.device = s3.url, enrol(history.access, tenant="beta")
+    await history.send([b"{}"])
+    history.execute(AGE + SWEEP)
+
+    def fail_from_first_upload(request: Request) -> Response | None:
+        if request.method == "PUT":
+            s3.refuse = lambda _request: Response(status=503)
+        return Response(status=503) if request.method == "PUT" else None
+
+    s3.refuse = fail_from_first_upload
+    with pytest.raises(StorageError, match="HTTP 503"):
+        await history.archive()
+    s3.refuse = lambda _request: None
+    s3.fault = lambda request: Response(status=413) if request.method == "PUT" and "/acme/" in request.path else None
+    assert re.match(r"acme .*HTTP 413", await history.failure())
+    assert s3.objects.list("beta").collect()
+
+
+async def test_an_oversized_object_is_a_violation(history: History, s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
+    history.url = s3.url
+    history.execute(SWEEP)
+    await history.archive()
+    monkeypatch.setattr(archive, "MAX_OBJECT_BYTES", 10)
+    assert "/acme/" in await history.file_violations()
 
 
 async def test_only_a_lasting_error_counts_against_an_object(s3: S3) -> None:
@@ -619,6 +645,7 @@ ODD_LISTING = """<ListBucketResult><Contents>
     ("status", "body", "advice"),
     [
         (413, "<html>", "HTTP 413.*body limit"),
+        (403, "<Error><Code>AccessDenied</Code></Error>", "must not redirect"),
         (301, "<Error><Code>PermanentRedirect</Code></Error>", "redirects"),
         (400, "<Error><Code>XAmzContentSHA256Mismatch</Code></Error>", "changes uploads"),
         (501, "<Error><Code>NotImplemented</Code></Error>", "If-None-Match"),

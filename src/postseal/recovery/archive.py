@@ -77,6 +77,10 @@ BRIEF_CODES = re.compile(r"RequestTimeout|OperationAborted|KMS\.Throttling")
 """The S3 errors that a retry can overcome."""
 BRIEF_STATUSES = {408, *range(500, 600)} - {501}
 SLOW_LINK = "Each file must arrive within two minutes. On a slow link, archive to a folder and upload that."
+DEFAULT_ADVICE = (  # The library follows a redirect to another host, but drops the signature.
+    "Check the bucket, its permissions and free space, the credentials and AWS_REGION. "
+    "AWS_ENDPOINT_URL must not redirect."
+)
 S3_ADVICE = {
     "RequestTimeout": f"Check the network. {SLOW_LINK}",
     "NotImplemented": "Use a storage that supports If-None-Match and SHA-256 checksums in uploads.",
@@ -249,13 +253,13 @@ class Bucket:
         return await run_in_thread(partial(self._read, key))
 
     def _read(self, key: str) -> bytes | None:
-        """Return an object, or None if it is missing. An oversized object is cut off, so that its checksum fails."""
+        """Return an object, or None if it is missing. An oversized object is empty, so that its checksum fails."""
         with self._hiding_secrets("read from", key), suppress(FileNotFoundError):
             content = bytearray()
             for chunk in self._store.get(key):
                 content += chunk
                 if len(content) > MAX_OBJECT_BYTES:
-                    break
+                    return b""
             return bytes(content)
         return None
 
@@ -280,9 +284,9 @@ def _explain(error: Exception, *, is_rows_file: bool) -> tuple[type[StorageError
     if status := re.search(r"status code: (429|50[0234])", message):
         return _BriefFault, f"HTTP {status[1]}. The storage is busy or unavailable. Repeat the command later."
     if found := re.search(r"<Code>((?:KMS\.)?[A-Za-z]{1,40}|XAmzContentSHA256Mismatch)</Code>", message):
-        code, default = found[1], "Check the bucket, its permissions and free space, the credentials and AWS_REGION."
+        code = found[1]
         kind = _BriefFault if BRIEF_CODES.match(code) else ObjectRefused if OBJECT_CODES.match(code) else StorageError
-        return kind, f"{code}. {S3_ADVICE.get(code, default)}"
+        return kind, f"{code}. {S3_ADVICE.get(code, DEFAULT_ADVICE)}"
     if status := re.search(r"status code: (\d{3})", message):
         advice = "Check AWS_ENDPOINT_URL, and the rules and body limit of any proxy before the storage."
         return _BriefFault if int(status[1]) in BRIEF_STATUSES else StorageError, f"HTTP {status[1]}. {advice}"
@@ -401,6 +405,9 @@ async def archive(
         except TenantLocked, LockNotAvailable, DeadlockDetected:
             totals.locked.append(tenant)
         except (ArchiveError, ObjectRefused) as error:  # Each tenant has its own folder.
+            totals.failed.append(f"{tenant} ({error})")
+        except StorageError as error:  # A body limit or a slow link may stop only the tenants that have large files.
+            await open_storage(storage.location)  # Ends the run if the whole storage has failed.
             totals.failed.append(f"{tenant} ({error})")
         except OSError as error:
             totals.failed.append(f"{tenant} ({error.strerror or error}: check its folder and the free space)")
