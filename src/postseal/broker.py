@@ -36,6 +36,10 @@ class Denied(Exception):
     """The broker's permissions forbid an action. The message is the action: "publish" or "subscribe"."""
 
 
+class StreamUnusable(Exception):
+    """The broker responds, but its stream or consumer does not work. The message states the cause and the fix."""
+
+
 def check_url(url: str) -> None:
     """Raise ValueError if a URL in the list is invalid or the library is missing. The message never quotes a URL."""
     if find_spec("nats") is None:
@@ -266,6 +270,8 @@ def describe(error: Exception) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         remedy = advise_on_cert_file() or "check it, or set SSL_CERT_FILE and restart"
         return f"the broker's certificate is refused ({error.verify_message}): {remedy}"
+    if isinstance(error, StreamUnusable):
+        return str(error)
     if isinstance(error, Denied):
         return f"the broker denies the permission to {error}: allow the subject that the broker's log names"
     if isinstance(error, errors.Error) and "authorization" in str(error).lower():

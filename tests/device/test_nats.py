@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import msgspec
 import pytest
@@ -310,6 +310,19 @@ async def test_stream_keeps_no_message_ids_and_no_oversized_messages(client: Cli
         await inbound.ensure_consumer(client)
     assert [line["settings"] for line in logged if line["event"] == "nats_stream_reset"] == [["duplicate_window"]]
     assert (await client.jetstream().stream_info(inbound.STREAM)).config.duplicate_window == 0.1
+
+
+async def test_a_silent_stream_and_a_paused_consumer_are_named(client: Client):
+    """The broker of the tests is one node and cannot pause, so its responses are replaced."""
+    await inbound.ensure_consumer(client)
+    expected = connections.StreamUnusable
+    for request, response, advice in (
+        ("stream_info", AsyncMock(side_effect=TimeoutError), "the stream's node"),
+        ("consumer_info", AsyncMock(return_value=Mock(paused=True)), "nats consumer resume"),
+    ):
+        with patch.object(type(client.jetstream()), request, response), pytest.raises(expected) as raised:
+            await inbound.ensure_consumer(client)
+        assert advice in connections.describe(raised.value)
 
 
 async def test_a_changed_stream_is_reset_under_steady_traffic(

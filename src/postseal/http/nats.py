@@ -62,9 +62,14 @@ MAX_ATTEMPTS = 5
 ACK_WAIT_S = 10.0
 RETRY_S = 2.0
 CHECK_EVERY_S = 2.0
+PING_TIMEOUT_S = 2
 SAFE_BROKER_VERSION = (2, 10, 25)
 """The oldest version that is known to survive a header without a value. Version 2.9.10 crashes."""
 REPLY_TOO_LARGE = "the verdicts exceed max_payload: raise it in the broker if it is still low, and restart the service"
+STREAM_SILENT = (
+    f"the broker responds, but not about the stream {STREAM}: check the user's permissions and the stream's node. "
+    "If that node is lost, see docs/nats.md"
+)
 
 _log = structlog.get_logger("postseal.nats")
 
@@ -272,8 +277,12 @@ async def ensure_consumer(client: Client) -> None:
             max_age=MAX_AGE_S,
             **required,
         )
+    except TimeoutError:
+        await client.flush(PING_TIMEOUT_S)  # Raises if the connection is the problem.
+        raise broker.StreamUnusable(STREAM_SILENT) from None
     with suppress(errors.NotFoundError):
-        await jetstream.consumer_info(STREAM, CONSUMER)
+        if (await jetstream.consumer_info(STREAM, CONSUMER)).paused:
+            raise broker.StreamUnusable(f"the consumer is paused: run `nats consumer resume {STREAM} {CONSUMER}`")
         return
     await jetstream.add_consumer(
         STREAM,
