@@ -99,8 +99,11 @@ def intent(
 ) -> Intent:
     """Create an intent with a new delivery id. `data` is the payload data, including `kind`. It is copied.
 
-    Repeating `idempotency_key` with the same content sends nothing new. Raises ValueError if the key is malformed, if
-    `data` lacks `kind` or is not JSON, or if `expires_at` has no time zone or is not between 1970 and 2100-01-01.
+    Repeating `idempotency_key` with the same content sends nothing new. Call this function again for each retry:
+    inserting one Intent twice can violate the table's primary key.
+
+    Raises ValueError if the key is malformed, if `data` lacks `kind` or is not JSON, or if `expires_at` has no time
+    zone or is not between 1970 and 2100-01-01.
     """
     key = cast("object", idempotency_key)  # Applications also pass a number or a UUID.
     if key is None or not re.fullmatch("[A-Za-z0-9._:-]{1,128}", str(key)):
