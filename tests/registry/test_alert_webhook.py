@@ -222,6 +222,16 @@ async def test_the_status_reports_alerts_that_cannot_be_signed(watched: Watched,
     assert "check that `serve` runs" in problem  # A worker neither evaluates nor enqueues alerts.
 
 
+async def test_a_tenant_without_an_active_key_is_reported_at_once(watched: Watched, access: Access):
+    watched.watch("key_expiring")
+    new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    await watched.evaluate("UPDATE signing_keys SET state = 'revoked' WHERE state = 'active'")
+    [alert] = await watched.firing()
+    assert alert.startswith("key_expiring key/")
+    assert "no active signing key" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+
+
 async def test_a_new_webhook_warns_of_credentials_that_could_stop_other_projects_alerts(
     watched: Watched, access: Access
 ):

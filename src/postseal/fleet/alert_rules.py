@@ -269,11 +269,11 @@ SELECT CASE WHEN cardinality(projects) = 1 THEN projects[1] ELSE '' END, 'creden
               ': replace it with `postseal credential create`, then run `postseal credential revoke`')
 FROM credentials c WHERE tenant = %(tenant)s AND device IS NULL AND expires_at > now() - interval '7 days' AND {soon}
 """.replace("{soon}", health.EXPIRES_SOON)
-SIGNING_KEY_ENDS: LiteralString = """
-SELECT '', 'key/' || keyid, 'is about to expire, and the tenant has no active signing key: run `postseal key rotate`'
-FROM signing_keys
-WHERE tenant = %(tenant)s AND accept_until < now() + interval '3 days'
-  AND NOT EXISTS (SELECT FROM signing_keys WHERE tenant = %(tenant)s AND state = 'active')
+NO_SIGNING_KEY: LiteralString = """
+SELECT '', 'key/' || keyid, 'no longer signs, so the tenant can send no deliveries, commands or alerts: '
+                            'run `postseal key rotate`'
+FROM (SELECT * FROM signing_keys WHERE tenant = %(tenant)s AND state <> 'next' ORDER BY registered_at DESC LIMIT 1) AS k
+WHERE NOT EXISTS (SELECT FROM signing_keys WHERE tenant = %(tenant)s AND state = 'active')
 """
 DATABASE_DISK_LOW: LiteralString = """
 SELECT '', 'database', 'is running out of disk space or inodes: enlarge the disk or free some space, but delete no '
@@ -367,14 +367,14 @@ RULES: Final = (
             _about_devices(
                 "uses a key that ends soon: enrol it again with `postseal device invite --add-key`", DEVICE_KEY_ENDS
             ),
-            SIGNING_KEY_ENDS,
+            NO_SIGNING_KEY,
         ],
     ),
     Rule(
         AlertKind.DISK_LOW,
         [
             _about_devices(
-                "has less than 100 MiB to spare: free some space, and check `postseal device status` on it",
+                "has less than 100 MiB to spare: free some space on the disk of its home, before `send` fails",
                 DEVICE_DISK_LOW,
             ),
             DATABASE_DISK_LOW,

@@ -544,6 +544,9 @@ SELECT nullif(f.evaluated_at, '-infinity') AS evaluated_at, f.project, f.destina
        CASE WHEN f.destination IS NOT NULL THEN f.head - f.pushed END AS waiting, CASE
     WHEN f.destination IS NOT NULL AND d.url IS NULL
     THEN 'the destination was deleted: choose another with `postseal alert webhook`'
+    WHEN f.destination IS NOT NULL
+         AND NOT EXISTS (SELECT FROM signing_keys WHERE tenant = f.tenant AND state = 'active')
+    THEN 'alerts wait, because the tenant has no active signing key: run `postseal key rotate`'
     WHEN d.disabled_at IS NOT NULL OR {unhealthy}
     THEN 'the destination is disabled or failing: see `postseal destination list`'
     WHEN f.destination IS NOT NULL AND f.head > f.pushed AND EXISTS (
