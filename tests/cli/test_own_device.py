@@ -175,6 +175,15 @@ def test_a_sync_succeeds_if_its_rejected_event_has_arrived_since(device: Machine
     assert (synced.code, synced.err) == (0, "")
 
 
+def test_an_event_with_a_taken_key_is_not_advised_to_be_retried(device: Machine):
+    device("send", "acme.reading", '{"celsius":21}')
+    device("sync")
+    assert "a new key" not in device("outbox", "list").err
+    with closing(sqlite3.connect(device.home / "device.db")) as database, database:
+        database.execute("UPDATE events SET reason = 'idempotency_conflict'")
+    assert "send the data with a new key" in device("outbox", "list").err
+
+
 def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine, operator: Cli, tenant: str):
     device("send", "acme.reading", '{"celsius":21}')
     device("send", "heartbeat", HEARTBEAT)

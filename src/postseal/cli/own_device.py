@@ -699,6 +699,11 @@ def _list(args: Namespace) -> None:
     print_table(rows, ("number", "project", *details, "data"))
     if rows and args.state == "rejected":
         say("fix the cause and run `postseal device outbox retry NUMBER`, or delete an event with `outbox drop NUMBER`")
+    if any(row.get("reason") == Reason.IDEMPOTENCY_CONFLICT for row in rows):
+        say(
+            "a retry cannot fix idempotency_conflict, because the service has another event with that key. "
+            "If that event is no copy of this one, send the data with a new key. Then drop this event"
+        )
     if cursor is not None:
         say(f"there may be more: --after {cursor}")
 
