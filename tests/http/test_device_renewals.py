@@ -199,6 +199,17 @@ def test_renewal_is_idempotent_with_either_credential(site: Site, device: Device
     assert lifetimes(site, device).keys() == {device.token.credential_id, token.credential_id}
 
 
+def test_a_renewal_does_not_return_to_the_projects_of_an_earlier_enrolment(site: Site, device: Device) -> None:
+    """The response to the first renewal is lost, and the device repeats it after it has enrolled again."""
+    pending = generate_credential()
+    assert ask(site, device, CREDENTIAL, next_of(pending)).status == 200
+    enrolled = issue(site.access, device.tenant, device.name, ["apollo", "zeus"])
+    with as_owner(site.access) as owner:
+        owner.execute("UPDATE credentials SET generation = 3 WHERE credential_id = %s", [enrolled.credential_id])
+    assert ask(site, device, CREDENTIAL, next_of(pending)).status == 200  # A device that has not enrolled again.
+    assert ask(site, device, CREDENTIAL, next_of(pending), credential=enrolled.reveal()).reason == "conflict"
+
+
 def test_renewal_refuses_a_used_or_revoked_credential_id(site: Site, device: Device) -> None:
     neighbour = enrol(site.access, f"neighbour-{uuid4()}")
     answer = ask(site, device, CREDENTIAL, next_of(neighbour.token))

@@ -328,8 +328,8 @@ async def renew_credential(
     """Add a credential for a device whose request signature was verified, and return its expiry.
 
     Raises Refused `unauthenticated` if the caller's credential is revoked, `not_found` if it is otherwise not valid in
-    this database, `conflict` if `new_id` is taken or revoked or the chain is full, `enrolment_refused` if the device's
-    projects have changed, and Unavailable.
+    this database, `conflict` if `new_id` is taken, revoked or superseded, or if the chain is full, `enrolment_refused`
+    if the device's projects have changed, and Unavailable.
     """
     tenant, device = caller.tenant, caller.device or ""
     not_renewable = Refused(Reason.NOT_FOUND, "this service cannot renew the credential")
@@ -344,9 +344,12 @@ async def renew_credential(
         if await credentials.find_expiry(connection, tenant, device, current_id) is None:
             await _require_unrevoked(connection, caller)
             raise not_renewable
+        is_superseded = await _is_superseded(connection, tenant, current_id)
         if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
+            if not is_superseded and await _is_superseded(connection, tenant, new_id):
+                raise Refused(Reason.CONFLICT, "this credential id is from an earlier enrolment: generate another")
             return expires_at
-        if await _is_superseded(connection, tenant, current_id):
+        if is_superseded:
             _refuse("the device was enrolled again with other projects: use the credential of that enrolment")
         if await credentials.count_chain(connection, tenant, device, current_id, only_valid=True) >= MAX_VALID:
             raise Refused(Reason.CONFLICT, "the device has too many valid credentials: renew after one has expired")
