@@ -144,6 +144,45 @@ def test_full_process_evicts_the_oldest_anonymous_connection(site: Site, monkeyp
         assert [client.ask(keys).status for client in (elsewhere, known, newest)] == [200] * 3
 
 
+def test_a_greedy_caller_cannot_leave_new_connections_too_little_room(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The caller kept its connections, so a few anonymous ones closed each other before they could authenticate."""
+    monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
+    keys = get("/v1/keys", site.device.token.reveal())
+    with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
+        *greedy, honest = (stack.enter_context(small.client()) for _ in range(4))
+        assert [client.ask(keys).status for client in greedy] == [200] * 3
+        assert honest.ask(get("/healthz")).status == small.ask(get("/healthz")).status == 200
+        assert greedy[0].is_closed()
+        assert honest.ask(keys).status == 200
+
+
+@pytest.mark.parametrize("callers", [1, 1000])
+def test_making_room_does_not_visit_every_connection(callers: int) -> None:
+    """With 4,000 uploads, each new connection took 9 ms from all tenants."""
+    limiter = server.ConnectionLimiter(Mock(), 1.0, 4000, is_console=False)
+    visited = set[int]()
+
+    class Upload:
+        transport = Mock()
+
+        def __init__(self, caller: str) -> None:
+            self.groups = ("evil",), ("evil", caller), ("evil", caller, "peer")
+
+        def __getattribute__(self, name: str) -> Any:
+            visited.add(id(self))
+            return super().__getattribute__(name)
+
+    for number in range(4000):
+        upload = Upload(caller := str(number % callers))
+        for owners, owner in ((limiter.by_peer, "peer"), (limiter.by_tenant, "evil"), (limiter.by_caller, caller)):
+            owners.assign(upload, owner)
+        limiter.uploading_since[upload] = 0.0
+    assert limiter.make_room("another peer")
+    assert 0 < len(visited) <= server.SAMPLED_CONNECTIONS
+
+
 def running_site_of(site: Site, connections: int, monkeypatch: pytest.MonkeyPatch) -> AbstractContextManager[Site]:
     """Run another server on the same database with a connection limit."""
     monkeypatch.setattr("postseal.http.server._max_connections", lambda _settings: connections)

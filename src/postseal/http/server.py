@@ -15,7 +15,7 @@ import re
 import socket
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Generator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from email.utils import formatdate
 from functools import lru_cache, partial
@@ -228,16 +228,21 @@ def _max_connections(settings: Settings) -> int:
 
 
 class _Owners:
-    """Connections grouped by their owner, which is a peer or a tenant. Each group is ordered oldest first."""
+    """Connections grouped by their owner, which is a peer, a tenant or a caller. Each group is ordered oldest first."""
 
     def __init__(self, max_connections: int) -> None:
         self._share = max_connections // SHARES
         self._owners: dict[HttpConnection, str] = {}
         self._connections: dict[str, dict[HttpConnection, None]] = {}
 
-    def assign(self, connection: HttpConnection, owner: str) -> None:
-        if self._owners.get(connection) != owner:
-            self.discard(connection)
+    def __len__(self) -> int:
+        return len(self._owners)
+
+    def assign(self, connection: HttpConnection, owner: str | None) -> None:
+        if self._owners.get(connection) == owner:
+            return
+        self.discard(connection)
+        if owner is not None:
             self._owners[connection] = owner
             self._connections.setdefault(owner, {})[connection] = None
 
@@ -247,27 +252,23 @@ class _Owners:
             if not self._connections[owner]:
                 del self._connections[owner]
 
+    def with_same_owner(self, connection: HttpConnection) -> Collection[HttpConnection]:
+        return self._connections[owner] if (owner := self._owners.get(connection)) is not None else ()
+
+    def largest_group(self) -> dict[HttpConnection, None]:
+        return max(self._connections.values(), key=len, default={})
+
     def find_oldest(self) -> HttpConnection | None:
         """Return the oldest connection if the total exceeds one share. Prefer an owner with many connections."""
         if len(self._owners) <= self._share:
             return None
-        most = max(self._connections.values(), key=len)
+        most = self.largest_group()
         return next(iter(most if len(most) * SHARES > len(self._owners) else self._owners))
 
-    def find_over_share(self, owner: str) -> HttpConnection | None:
-        """Return a connection of the largest owner, if it exceeds its share and has over twice as many as `owner`.
-
-        Prefer a claim, because its device loses no command and claims again. But a caller that exceeds a share by
-        itself loses its own connection. Otherwise it could displace all the devices of its tenant.
-        """
-        most = max(self._connections.values(), key=len)
-        if len(most) <= max(self._share, 2 * (len(self._connections.get(owner, ())) + 1)):
-            return None
-        sample = list(most)[:: -1 - len(most) // SAMPLED_CONNECTIONS]  # newest first
-        found = _find_in_largest_group(dict.fromkeys(sample, 1))
-        if found.is_claiming or [each.groups[1] for each in most].count(found.groups[1]) > self._share:
-            return found
-        return next((each for each in most if each.tenant == found.tenant and each.is_claiming), found)
+    def find_over_share(self, owner: str) -> Collection[HttpConnection]:
+        """Return the largest owner's connections, if it exceeds its share and has over twice as many as `owner`."""
+        most = self.largest_group()
+        return most if len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1)) else ()
 
 
 def _find_in_largest_group(amounts: Mapping[HttpConnection, int]) -> HttpConnection:
@@ -279,10 +280,18 @@ def _find_in_largest_group(amounts: Mapping[HttpConnection, int]) -> HttpConnect
     return max(amounts, key=lambda each: [used[name] for name in each.groups])
 
 
+def _find_expired(waiting_since: Mapping[HttpConnection, float]) -> HttpConnection | None:
+    """Return the connection that has waited longest for a complete request, if that is at least EVICTABLE_S."""
+    oldest = next(iter(waiting_since), None)
+    return oldest if oldest and time.monotonic() - waiting_since[oldest] >= EVICTABLE_S else None
+
+
 class ConnectionLimiter:
     """Tracks the connections of one process, and chooses which to close at a limit.
 
     A connection without a tenant is anonymous. Anonymous connections are closed first.
+    A full process chooses for each new connection, and no tenant pays for that time. So no Python loop may visit all
+    connections.
     """
 
     def __init__(self, app: App, receive_deadline_s: float, max_connections: int, *, is_console: bool) -> None:
@@ -292,11 +301,12 @@ class ConnectionLimiter:
         self.max_connections = max_connections
         self.connections: set[HttpConnection] = set()
         self.read_buffer = memoryview(bytearray(READ_BYTES))  # Shared, because each read is copied immediately.
-        self.by_peer, self.by_tenant, self.anonymous = (_Owners(max_connections) for _ in range(3))
+        self.by_peer, self.by_tenant, self.by_caller, self.anonymous = (_Owners(max_connections) for _ in range(4))
         self._log_throttle = Throttle()
         # These are ordered oldest first.
         self.claiming: dict[HttpConnection, None] = {}
         self.idle_since: OrderedDict[HttpConnection, float] = OrderedDict()
+        self.uploading_since: OrderedDict[HttpConnection, float] = OrderedDict()  # authenticated, with unfinished body
         self.unread: dict[HttpConnection, asyncio.TimerHandle] = {}
 
     def make_room(self, network: str) -> bool:
@@ -307,31 +317,49 @@ class ConnectionLimiter:
                 advice = "The console's port has too many connections. Limit who can reach it."
             _log.warning("connections_exhausted", limit=self.max_connections, advice=advice)
         victim = (
-            self.anonymous.find_oldest()
-            or self._find_idle(spares_uploads=True)
-            or self.by_peer.find_over_share(network)
-            or self.by_tenant.find_over_share(UNKNOWN_TENANT)
+            self._find_anonymous()
+            or _find_expired(self.idle_since)
+            or self._choose(self.by_peer.find_over_share(network))
+            or self._choose(self.by_tenant.find_over_share(UNKNOWN_TENANT))
             or next(iter(self.claiming), None)  # Many small tenants can fill the process with long polls.
-            or self._find_idle(spares_uploads=False)
+            or _find_expired(self.uploading_since)
         )
         if victim:
             self.discard(victim)
             victim.transport.abort()
         return victim is not None
 
-    def _find_idle(self, *, spares_uploads: bool) -> HttpConnection | None:
-        """Return the connection that has waited longest for a complete request, if that is at least EVICTABLE_S."""
-        for connection, since_s in self.idle_since.items():
-            if not (spares_uploads and connection.is_serving_tenant):
-                return connection if time.monotonic() - since_s >= EVICTABLE_S else None
-        return None
+    def _find_anonymous(self) -> HttpConnection | None:
+        """Return the oldest anonymous connection, or a connection of a caller that has more than all of them.
+
+        Every new connection is anonymous at first. The fewer there are, the sooner a flood closes an honest one.
+        """
+        if (oldest := self.anonymous.find_oldest()) is None:
+            return None
+        most = self.by_caller.largest_group()
+        return next(iter(most)) if len(most) > len(self.anonymous) else oldest
+
+    def _choose(self, connections: Collection[HttpConnection]) -> HttpConnection | None:
+        """Choose among the connections of a peer or a tenant that exceeds its share.
+
+        Prefer a claim, because its device loses no command and claims again. But a caller that exceeds a share by
+        itself loses its own connection. Otherwise it could displace all the devices of its tenant.
+        """
+        if not connections:
+            return None
+        sample = list(connections)[:: -1 - len(connections) // SAMPLED_CONNECTIONS]  # newest first
+        found = _find_in_largest_group(dict.fromkeys(sample, 1))
+        if found in self.claiming or len(self.by_caller.with_same_owner(found)) > self.max_connections // SHARES:
+            return found
+        claims = filter(self.claiming.__contains__, connections)
+        return next(filter(self.by_tenant.with_same_owner(found).__contains__, claims), found)
 
     def discard(self, connection: HttpConnection) -> None:
         """Stop counting a connection."""
-        for group in (self.connections, self.by_peer, self.by_tenant, self.anonymous):
+        for group in (self.connections, self.by_peer, self.by_tenant, self.by_caller, self.anonymous):
             group.discard(connection)
-        self.idle_since.pop(connection, None)
-        self.claiming.pop(connection, None)
+        for ordered in (self.idle_since, self.uploading_since, self.claiming):
+            ordered.pop(connection, None)
 
     def add_unread(self, connection: HttpConnection) -> None:
         """Start the write timeout."""
@@ -582,6 +610,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         if self._framing.is_complete:
             self._deadline = None
             self._limiter.idle_since.pop(self, None)
+            self._limiter.uploading_since.pop(self, None)
         elif self._deadline is None:
             self._deadline = self._loop.time() + self._limiter.receive_deadline_s
             self._limiter.idle_since[self] = time.monotonic()
@@ -617,6 +646,8 @@ class HttpConnection(asyncio.BufferedProtocol):
             self._flush()
             self._handler = self._output = None
             self.response_bytes, self._has_body_reader = 0, False
+            if self._limiter.uploading_since.pop(self, None):  # The response came before the end of the body.
+                self._limiter.idle_since[self] = time.monotonic()
         if self._is_discarding:
             self.close()
         elif not self.is_closing():
@@ -625,16 +656,6 @@ class HttpConnection(asyncio.BufferedProtocol):
             if self._buffer:
                 self._parse()
 
-    @property
-    def is_serving_tenant(self) -> bool:
-        """Whether an authenticated request is in progress."""
-        return self._handler is not None and self._handler[1].tenant is not None
-
-    @property
-    def is_claiming(self) -> bool:
-        """Whether a device's claim is in progress and has no response yet."""
-        return self in self._limiter.claiming
-
     def _set_tenant(self, tenant: str | None) -> None:
         if self._is_closed:
             return
@@ -642,15 +663,15 @@ class HttpConnection(asyncio.BufferedProtocol):
         key = caller_key(request.caller) if request and request.caller else None
         if request and key and request.scope["path"] == CLAIM_PATH:
             self._limiter.claiming[self] = None
+        if tenant is not None and (since_s := self._limiter.idle_since.pop(self, None)):
+            self._limiter.uploading_since[self] = since_s
         if key and self.groups[1] == (tenant, key):  # The previous request had the same caller.
             return
         self.tenant = tenant
         self.groups = (tenant,), (tenant, key), (tenant, key, self.network)
         self._limiter.by_tenant.assign(self, tenant or UNKNOWN_TENANT)
-        if tenant is None:
-            self._limiter.anonymous.assign(self, self.network)
-        else:
-            self._limiter.anonymous.discard(self)
+        self._limiter.by_caller.assign(self, key)
+        self._limiter.anonymous.assign(self, self.network if tenant is None else None)
 
     async def _send(self, send: Send, response: responses.Response) -> None:
         headers = _headers(response, is_last=self._is_discarding or not self._framing.is_complete)
