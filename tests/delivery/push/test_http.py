@@ -125,7 +125,10 @@ async def test_redirects_are_not_followed(status: int):
     [
         ("120", 120),
         ("0", 0),
+        ("-5", 0),
         ("1.5", 1.5),
+        ("Thu Jan 01 2026 02:01:30 GMT+0200 (Eastern European Standard Time)", 90),
+        ("Wed Dec 31 2025 19:01:30 GMT-0500", 90),
         ("20s", 20),
         ("2026-01-01T01:01:30.000+01:00", 90),
         ("10, 10", 10),
@@ -140,7 +143,7 @@ async def test_redirects_are_not_followed(status: int):
         (date(1e8), MAX_RETRY_AFTER_S),
         (f"{date(3690)}\r\nDate: {date(3600)}", 90),
         (f"{date(90)}\r\nDate: yesterday", 90),
-        *((text, None) for text in ("", "-5", "\xb2", "soon", "Wed, 99 Foo 2026", "Thu, 01 Jan 99999999 00:00:00 GMT")),
+        *((text, None) for text in ("", "-", "\xb2", "soon", "Wed, 99 Foo 2026", "Thu, 01 Jan 99999999 00:00:00 GMT")),
     ],
 )
 async def test_retry_after_counts_for_statuses_that_concern_the_whole_receiver(value: str, wait_s: float | None):

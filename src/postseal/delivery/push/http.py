@@ -65,6 +65,8 @@ PROXY_WAITS = (
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
+_SIGNED_SECONDS = re.compile(f"-?{_SECONDS.pattern}")  # A limiter that subtracts two times can get a negative wait.
+_GMT_BEFORE_OFFSET = re.compile(r"GMT(?=[-+][0-9]{4})")  # JavaScript writes dates this way.
 _LIMIT_PARAMETER = re.compile(r"; *([rt])=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-10
 _LIMIT_MEMBER = re.compile(r"(?:^|,) *(remaining|reset)=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-07
 _LIMIT_PREFIXES = ("x-rate-limit-", "x-ratelimit-", "ratelimit-")  # A later one takes precedence.
@@ -390,7 +392,7 @@ def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: f
     """Read the longest Retry-After (seconds, Unix time or date), or else the time until an exhausted limit resets."""
     waits_s: list[float] = []
     for value in headers.get("retry-after", "").split(",")[:16]:  # A date still parses without its weekday.
-        if number := _SECONDS.fullmatch(value.strip().removesuffix("s")):
+        if number := _SIGNED_SECONDS.fullmatch(value.strip().removesuffix("s")):
             waits_s.append(_seconds_until(float(number[0]), receiver_now_s))
         elif (until_s := _parse_date(value)) is not None:
             waits_s.append(until_s - receiver_now_s)
@@ -412,10 +414,11 @@ def _seconds_until(number: float, now_s: float) -> float:
     """Read a number as a wait in seconds, or as a Unix time in seconds or milliseconds."""
     if number >= _MIN_UNIX_TIME_S * 1000:
         number /= 1000
-    return max(0.0, number - now_s) if number >= _MIN_UNIX_TIME_S else number
+    return max(0.0, number - now_s if number >= _MIN_UNIX_TIME_S else number)
 
 
 def _parse_date(date: str) -> float | None:
+    date = _GMT_BEFORE_OFFSET.sub("", date)
     for parse in (parsedate_to_datetime, datetime.fromisoformat):
         with suppress(ValueError, TypeError, OverflowError):
             return timegm(parse(date.strip()).utctimetuple())  # A date without a zone is in UTC.
