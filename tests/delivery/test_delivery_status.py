@@ -121,6 +121,21 @@ def test_failed_attempts_and_destination_health_are_shown(access: Access):
     assert one.destination_disabled_reason == "operator"
 
 
+def test_a_delivery_with_a_revoked_key_is_not_advised_to_be_retried(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_4XX, delay_s=60))
+    assert "send-now" in str(_view(msgspec.to_builtins(shown(orders, delivery))))
+    with as_owner(access) as owner:
+        owner.execute(
+            "INSERT INTO signing_keys (tenant, keyid, public_key, state) SELECT tenant, keyid, %s, 'revoked' "
+            "FROM deliveries ON CONFLICT (tenant, keyid) DO UPDATE SET state = 'revoked'",
+            [bytes(32)],
+        )
+    view = str(_view(msgspec.to_builtins(shown(orders, delivery))))
+    assert ("send-now" in view, "signing key is revoked" in view) == (False, True)
+
+
 def test_a_released_attempt_is_shown_as_not_counting(access: Access):
     orders = new_recipient(access)
     [delivery] = orders.publish()

@@ -305,6 +305,7 @@ class DeliveryDetails(Delivery):
     behind_sequence: int | None = None
     has_device_left: bool | None = None
     is_payload_expired: bool | None = None
+    is_key_revoked: bool | None = None
 
 
 STATEMENT_STATE: LiteralString = STATE.replace("clock_timestamp()", "statement_timestamp()")
@@ -339,7 +340,9 @@ SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v
            WHERE d.mode = 'pull' AND r.tenant = d.tenant AND r.device BETWEEN d.destination AND d.destination
            ORDER BY r.device LIMIT 1
        ) AS has_device_left,
-       CASE WHEN s.state IS NOT NULL THEN nullif({has_payload} IS NOT TRUE, false) END AS is_payload_expired
+       CASE WHEN s.state IS NOT NULL THEN nullif({has_payload} IS NOT TRUE, false) END AS is_payload_expired,
+       (SELECT true FROM signing_keys k WHERE k.tenant = v.tenant AND k.keyid = v.keyid AND k.state = 'revoked')
+           AS is_key_revoked
 FROM {named} AS v
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
@@ -447,7 +450,7 @@ def _explain_delay(tenant: str, delivery: DeliveryDetails) -> Why | None:
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({code}); {retry}")
         # This was a 401 with clock skew, or a 403 with Retry-After. A refunded attempt does not store its status.
         if code == Code.STATUS_4XX:
-            retry += " The receiver's clock may differ from the worker's: run `postseal destination test`."
+            retry += " The receiver limits requests, or its clock differs: run `postseal destination test`."
         if code:
             return Why(Wait.BACKING_OFF, f"Attempt {delivery.attempt} failed ({code}) but does not count; {retry}")
     if delivery.mode == "push" and delivery.destination_failing_since_ms is not None:
@@ -500,6 +503,12 @@ class TenantDelivery(Request):
     delivery: DeliveryId
 
 
+KEY_REVOKED = (
+    "Its signing key is revoked, and a retry keeps the signature. Check that no attempt has taken effect. "
+    "Then cancel or dismiss it, and send it again with a new idempotency key."
+)
+
+
 def _as_sentence(advice: str) -> str:
     return f"{advice[0].upper()}{advice[1:]}."
 
@@ -535,6 +544,8 @@ def _view(delivery: Document) -> View:
             record["advice"] = f"{_as_sentence(fix)} `postseal destination test` may show the specific cause."
         elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":
             record["advice"] = "Resume its deliveries with `postseal destination enable`."
+    if "isKeyRevoked" in record and delivery["state"] in ("pending", "dead") and code != Code.REJECTED:
+        record["advice"] = KEY_REVOKED
     if delivery["state"] in ("pending", "delivering"):  # The limit would confuse: refunds and redrives raise it.
         record["attemptsLeft"] = delivery["attemptLimit"] - delivery["attempt"]
     return [record, "", Table(attempts, ("attempt", "endedAtMs", "code", "status"))] if attempts else record
