@@ -248,6 +248,14 @@ def test_migrate_needs_no_login_of_the_service(empty: Access):
         empty.passfile.with_name("deployment.key").unlink()
 
 
+def test_migrate_warns_about_a_role_that_may_not_log_in(empty: Access):
+    empty.migrate()
+    with as_owner(empty) as owner:
+        owner.execute(f"ALTER ROLE {empty.prefix}_ingest NOLOGIN".encode())
+    ran = run_migrate(empty)
+    assert (ran.returncode, "ALTER ROLE … LOGIN" in ran.stderr) == (0, True), ran.stderr
+
+
 def test_an_owner_without_the_admin_option_migrates_and_gets_the_remedy(empty: Access, monkeypatch: pytest.MonkeyPatch):
     """pg_upgrade from version 15 leaves the owner's login in this state."""
     login = empty.prefix

@@ -32,6 +32,7 @@ from postseal.database.access import Access, PasswordRefused, connect_at_startup
 from postseal.database.data_dir import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, require_finished_restore, reset_role_settings, restore_grants
 from postseal.database.pool import Part
+from postseal.database.session import NO_LOGIN
 from postseal.errors import StartupError, StorageError
 from postseal.private_files import exists
 from postseal.process import explaining_interruption, run_until_signal
@@ -426,7 +427,7 @@ def _print_plan(session: Session) -> None:
 
 
 def _check_passwords(access: Access) -> None:
-    """Warn if the server refuses a password of the roles file, as after an interrupted `--new-passwords`.
+    """Warn if a role may not log in, or if its password is refused, as after an interrupted `--new-passwords`.
 
     A failed login does not fail the command, because the server may admit the service's roles only from other machines.
     """
@@ -436,8 +437,9 @@ def _check_passwords(access: Access) -> None:
                 pass
     except PasswordRefused as error:
         say(f"warning: with the passwords in {access.passfile}, the service {error}")
-    except StartupError, psycopg.Error:
-        pass
+    except (StartupError, psycopg.Error) as error:
+        if NO_LOGIN in str(error):
+            say(f"warning: the service {error}")
 
 
 def _prepare_key(file: Path, access: Access, account: str, *, is_new: bool) -> None:

@@ -111,6 +111,8 @@ ADVICE = dict.fromkeys(NO_SUCH_STATEMENT, POOLER_ADVICE) | {
     "42P01": NO_SCHEMA,
     "42501": NO_PRIVILEGE,
     "53100": VOLUME_FULL,
+    "53200": "PostgreSQL lacks memory, or its lock table is full: see its log and pg_locks",
+    "54000": "see PostgreSQL's log. If it mentions wraparound, end old and prepared transactions, and run VACUUM",
     "55000": "a published table may lack a replica identity: find it in PostgreSQL's log, and set it to DEFAULT",
     "XX001": "a table is damaged: find it in PostgreSQL's log, check the disk, and fail over or restore a backup",
     "XX002": "an index is damaged: find it in PostgreSQL's log, check the disk, and run REINDEX",

@@ -86,6 +86,7 @@ SERVER_FULL = "too many (clients|connections)|remaining connection slots|no more
 STATEMENT_MODE = "statement pooling mode"
 WRONG_PASSWORD = "password retrieved from file|no password supplied|(password|SASL) authentication failed"  # noqa: S105
 """The first two texts are libpq's, so the server's language does not matter. The last text is PgBouncer's."""
+NO_LOGIN = "is not permitted to log in"
 CONNECT_ADVICE: Final = {
     WRONG_PASSWORD: "Check the user and the password in `database_url`",
     SERVER_FULL: "Close other sessions, or raise the connection limit",
@@ -100,6 +101,8 @@ CONNECT_ADVICE: Final = {
     "server_login_retry": "PgBouncer cannot log in to PostgreSQL. Check that PostgreSQL is running, and see both logs",
     "bouncer config error": "See PgBouncer's log, and check its `auth_query` and `auth_user`",
     "permission denied for database": "Grant CONNECT on the database to the owner and to each role in the roles file",
+    NO_LOGIN: "Allow it with `ALTER ROLE … LOGIN`",
+    "out of shared memory": "The server's lock table may be full. See its log, and end the session with the most locks",
     "is a standby": (
         "Check that `database_url` includes the primary. If this server should be the primary, promote it"
     ),
