@@ -17,6 +17,7 @@ from fleet import as_owner, enrol
 from postseal.http import responses, server
 from postseal.http.request import _QUERY_NONCE
 from postseal.http.server import MAX_HEAD_BYTES, MAX_HEADERS
+from postseal.ingest.receive import Inbox
 from postseal.registry.authentication import TokenVerifier
 from postseal.settings import Settings
 from until import until
@@ -144,22 +145,46 @@ def test_full_process_evicts_the_oldest_anonymous_connection(site: Site, monkeyp
         assert [client.ask(keys).status for client in (elsewhere, known, newest)] == [200] * 3
 
 
-def test_a_greedy_caller_cannot_leave_new_connections_too_little_room(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_young", [True, False])
+def test_a_greedy_caller_makes_room_only_for_young_anonymous_connections(
+    site: Site, monkeypatch: pytest.MonkeyPatch, is_young: bool
 ) -> None:
     """The caller kept its connections, so a few anonymous ones closed each other before they could authenticate."""
-    monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
+    monkeypatch.setattr(server, "EVICTABLE_S", 600.0 if is_young else 0.0)
     keys = get("/v1/keys", site.device.token.reveal())
     with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
-        *greedy, honest = (stack.enter_context(small.client()) for _ in range(4))
+        *greedy, anonymous = (stack.enter_context(small.client()) for _ in range(4))
         assert [client.ask(keys).status for client in greedy] == [200] * 3
-        assert honest.ask(get("/healthz")).status == small.ask(get("/healthz")).status == 200
-        assert greedy[0].is_closed()
-        assert honest.ask(keys).status == 200
+        assert anonymous.ask(get("/healthz")).status == small.ask(get("/healthz")).status == 200
+        closed, kept = (greedy[0], anonymous) if is_young else (anonymous, greedy[0])
+        assert closed.is_closed()
+        assert kept.ask(keys).status == 200
+
+
+def test_a_connection_counts_as_an_upload_only_while_its_body_is_awaited(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a full process could close a request that is being handled, or spare a refused one."""
+    limiters, create = list[server.ConnectionLimiter](), server.ConnectionLimiter.__init__
+    monkeypatch.setattr(
+        server.ConnectionLimiter, "__init__", lambda self, *a, **kw: limiters.append(self) or create(self, *a, **kw)
+    )
+    monkeypatch.setattr(server, "LINGER_S", ANSWER_S)
+    head = {"credential": site.device.token.reveal(), "content_length": "1", "expect": "100-continue"}
+    with running_site_of(site, 4, monkeypatch) as small, small.client() as client:
+        [limiter], while_handled, receive = limiters, list[int](), Inbox.receive
+        monkeypatch.setattr(
+            Inbox, "receive", lambda *a: while_handled.append(len(limiter.uploading_since)) or receive(*a)
+        )
+        assert client.ask(request("POST", "/v1/envelopes", content_type=ENVELOPE, **head)).status == 100
+        assert len(limiter.uploading_since) == 1
+        assert (client.ask(b"x").status, while_handled) == (400, [0])
+        assert client.ask(request("POST", "/v1/envelopes", content_type="text/plain", **head)).status == 415
+        until(lambda: len(limiter.idle_since) == 1 and not limiter.uploading_since)
 
 
 @pytest.mark.parametrize("callers", [1, 1000])
-def test_making_room_does_not_visit_every_connection(callers: int) -> None:
+def test_making_room_reads_the_attributes_of_only_a_sample(callers: int) -> None:
     """With 4,000 uploads, each new connection took 9 ms from all tenants."""
     limiter = server.ConnectionLimiter(Mock(), 1.0, 4000, is_console=False)
     visited = set[int]()

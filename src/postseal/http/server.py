@@ -256,7 +256,7 @@ class _Owners:
         return self._connections[owner] if (owner := self._owners.get(connection)) is not None else ()
 
     def largest_group(self) -> dict[HttpConnection, None]:
-        return max(self._connections.values(), key=len, default={})
+        return max(self._connections.values(), key=len) if self._connections else {}
 
     def find_oldest(self) -> HttpConnection | None:
         """Return the oldest connection if the total exceeds one share. Prefer an owner with many connections."""
@@ -289,9 +289,8 @@ def _find_expired(waiting_since: Mapping[HttpConnection, float]) -> HttpConnecti
 class ConnectionLimiter:
     """Tracks the connections of one process, and chooses which to close at a limit.
 
-    A connection without a tenant is anonymous. Anonymous connections are closed first.
-    A full process chooses for each new connection, and no tenant pays for that time. So no Python loop may visit all
-    connections.
+    A connection without a tenant is anonymous. Anonymous connections are usually closed first.
+    A full process chooses for each new connection, and no tenant pays for that time. So it inspects only a sample.
     """
 
     def __init__(self, app: App, receive_deadline_s: float, max_connections: int, *, is_console: bool) -> None:
@@ -330,12 +329,14 @@ class ConnectionLimiter:
         return victim is not None
 
     def _find_anonymous(self) -> HttpConnection | None:
-        """Return the oldest anonymous connection, or a connection of a caller that has more than all of them.
+        """Return the oldest anonymous connection, if there are too many.
 
-        Every new connection is anonymous at first. The fewer there are, the sooner a flood closes an honest one.
+        Every connection is anonymous at first, and needs time to authenticate. If even the oldest is young, return a
+        connection of a caller that has more connections than all anonymous clients together.
         """
-        if (oldest := self.anonymous.find_oldest()) is None:
-            return None
+        oldest = self.anonymous.find_oldest()
+        if oldest is None or time.monotonic() - oldest.opened_s >= EVICTABLE_S:
+            return oldest
         most = self.by_caller.largest_group()
         return next(iter(most)) if len(most) > len(self.anonymous) else oldest
 
@@ -481,6 +482,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._limiter = limiter
         self._loop = asyncio.get_running_loop()
         self._http: asyncio.Protocol = AutoHTTPProtocol(**options | {"app_state": {_CONNECTION: self}})
+        self.opened_s = time.monotonic()
         self._framing = _Framing()
         self._buffer = b""  # Input that uvicorn has not seen yet.
         self._deadline: float | None = None  # Set while a request is partly received.
@@ -663,8 +665,8 @@ class HttpConnection(asyncio.BufferedProtocol):
         key = caller_key(request.caller) if request and request.caller else None
         if request and key and request.scope["path"] == CLAIM_PATH:
             self._limiter.claiming[self] = None
-        if tenant is not None and (since_s := self._limiter.idle_since.pop(self, None)):
-            self._limiter.uploading_since[self] = since_s
+        if tenant is not None and self._limiter.idle_since.pop(self, None):
+            self._limiter.uploading_since[self] = time.monotonic()
         if key and self.groups[1] == (tenant, key):  # The previous request had the same caller.
             return
         self.tenant = tenant
