@@ -576,22 +576,16 @@ async def test_a_refused_object_does_not_stop_other_tenants(history: History, s3
 
 
 async def test_a_body_limit_stops_only_its_tenant_and_an_outage_ends_the_run(history: History, s3: S3) -> None:
-    history.url, history.device = s3.url, enrol(history.access, tenant="beta")
-    await history.send([b"{}"])
+    history.url = s3.url
+    for tenant in ("beta", "gamma", "omega"):
+        history.device = enrol(history.access, tenant=tenant)
+        await history.send([b"{}"])
     history.execute(AGE + SWEEP)
-
-    def fail_from_first_upload(request: Request) -> Response | None:
-        if request.method == "PUT":
-            s3.refuse = lambda _request: Response(status=503)
-        return Response(status=503) if request.method == "PUT" else None
-
-    s3.refuse = fail_from_first_upload
-    with pytest.raises(StorageError, match="HTTP 503"):
-        await history.archive()
-    s3.refuse = lambda _request: None
+    s3.fault = lambda request: Response(status=507) if request.method == "PUT" else None
+    assert [each.split()[0] for each in (await history.archive()).failed] == ["acme", "beta", "gamma", "all"]
     s3.fault = lambda request: Response(status=413) if request.method == "PUT" and "/acme/" in request.path else None
     assert re.match(r"acme .*HTTP 413", await history.failure())
-    assert s3.objects.list("beta").collect()
+    assert s3.objects.list("omega").collect()
 
 
 async def test_an_oversized_object_is_a_violation(history: History, s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:

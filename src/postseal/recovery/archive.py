@@ -18,6 +18,7 @@ import re
 import secrets
 import shutil
 import time
+from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -67,6 +68,7 @@ MAX_OBJECT_BYTES = 256 << 20  # A full part has about 20 MB.
 REQUEST_TIMEOUT = timedelta(minutes=2)
 RETRY_PAUSES_S = (0.5, 2.0, 10.0)
 """The library's own retries are off. They do not cover an upload after a timeout or a conflict."""
+MAX_FAILURES_IN_A_ROW = 3  # Tenants. If the storage hangs, each costs minutes.
 LISTING_TIMEOUT_S = 900.0  # A faulty storage can return the same page forever.
 TEMPORARY_PREFIX = "postseal-part-"
 ABANDONED_AFTER_S = 3_600.0
@@ -393,6 +395,7 @@ async def archive(
         expected = [only, *sorted(archived - fenced)]
     await _require_earlier_parts(storage, expected)
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
+    failures = Counter[int]()  # of the storage, by the number of parts written before
     for tenant in sorted(set(tenants) - fenced):
         try:
             async with open_cell(access, tenant) as cell:
@@ -407,8 +410,11 @@ async def archive(
         except (ArchiveError, ObjectRefused) as error:  # Each tenant has its own folder.
             totals.failed.append(f"{tenant} ({error})")
         except StorageError as error:  # A body limit or a slow link may stop only the tenants that have large files.
-            await open_storage(storage.location)  # Ends the run if the whole storage has failed.
             totals.failed.append(f"{tenant} ({error})")
+            failures[totals.parts] += 1
+            if failures[totals.parts] >= MAX_FAILURES_IN_A_ROW:
+                totals.failed.append("all later tenants (not tried: use --tenant to archive one of them)")
+                break
         except OSError as error:
             totals.failed.append(f"{tenant} ({error.strerror or error}: check its folder and the free space)")
         except DataError as error:
