@@ -102,11 +102,14 @@ def test_a_reader_that_starts_now_notices_a_changed_history(project: Project):
             next(feed)
 
 
-def test_a_subscription_that_starts_now_warns_of_the_skipped_events(project: Project, caplog: pytest.LogCaptureFixture):
+@pytest.mark.parametrize("after", ["now", 1])
+def test_a_subscription_that_starts_late_warns_of_the_skipped_events(
+    project: Project, caplog: pytest.LogCaptureFixture, after: str | int
+):
     """A restore removes a subscription that is newer than the backup, and its reader creates it again."""
     project.send(project.a, 1)
     for sequence in (2, 3):
-        with feed_of(project, subscription="billing", after="now") as feed:
+        with feed_of(project, subscription="billing", after=after) as feed:
             project.send(project.a, sequence)
             feed.ack(next(feed))
     assert caplog.text.count("skips the events up to position") == 1
@@ -444,7 +447,7 @@ def test_errors_name_the_problem_and_hide_the_credential(project: Project, caplo
     caplog.set_level(logging.DEBUG)
     with pytest.raises(Unavailable, match="Connection refused"):
         read(replace(project, site=replace(project.site, port=free_port())), retry_for_s=0.05)
-    for credential, reason in (("wrong", "unauthenticated"), (project.operator + "\n", "role_forbidden")):
+    for credential, reason in (("wrong", "unauthenticated.* create`"), (project.operator + "\n", "role_forbidden")):
         with pytest.raises(Refused, match=reason):
             read(replace(project, consumer=credential), subscription="billing")
     with pytest.raises(Refused, match="needs the role consumer"):
@@ -581,6 +584,22 @@ def test_a_waiting_reader_is_warned_once_of_an_unknown_kind(
         assert names(feed) == ""
     assert caplog.text.count(f"until the kind {kind!r} exists") == 1
     assert waits == ["1", "2", "2"]
+
+
+def test_the_first_poll_of_a_partition_is_short(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """A partition without events showed the whole feed as lag until its first long poll had ended."""
+    waits, call = list[object](), Transport.call
+
+    def record(self: Transport, method: str, path: str, *arguments: Any, **options: Any) -> Any:
+        if path.endswith("/events"):
+            waits.append(options["wait_s"])
+            raise EOFError
+        return call(self, method, path, *arguments, **options)
+
+    monkeypatch.setattr(Transport, "call", record)
+    with pytest.raises(EOFError), feed_of(project, follow=True, subscription="billing", partition=(2, 2)) as feed:
+        next(feed)
+    assert waits == [feed_module.ACK_INTERVAL_S]
 
 
 def test_an_async_function_for_missing_events_is_refused():

@@ -187,7 +187,7 @@ class _Reader:
             is_unused = call("PUT", path, _Subscription, document=settings).acknowledged_at_ms is None
             # Retries of the claim send the same token, so a delayed attempt does not fence this reader.
             claim = call("POST", f"{path}/claim", _Claim, document={"partition": self._partition, "reader": uuid4()})
-            if is_unused and self._after == "now" and claim.position:
+            if is_unused and self._after and claim.position:
                 log.warning(
                     "postseal: the subscription has no acknowledgement yet, and skips the events up to position %d. "
                     "If a restore removed it, move it back with `postseal subscription seek`.",
@@ -248,9 +248,9 @@ class _Reader:
         self._transport.closed.wait(self._next_read_s - time.monotonic())
         started_s = time.monotonic()
         expects_ack = self._reader is not None and self._fetched.position > self._saved_position
-        is_filtered = self._filters["kind"] or self._filters["device"]
-        may_warn = is_filtered and not self._is_at_head  # A long poll would delay the page's warning.
-        wait_s = 0 if not self._follow else ACK_INTERVAL_S if expects_ack or may_warn else LONG_POLL_S
+        is_filtered = self._filters["kind"] or self._filters["device"] or self._partitions > 1
+        may_skip = is_filtered and not self._is_at_head  # A long poll would delay the new cursor, and any warning.
+        wait_s = 0 if not self._follow else ACK_INTERVAL_S if expects_ack or may_skip else LONG_POLL_S
         after = self._fetched.position
         query = {
             "after": after,

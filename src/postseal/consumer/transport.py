@@ -316,7 +316,10 @@ def _advise_after_last_attempt(method: str, reason: str, advice: str, doubt: str
 
 def _refusal(reason: str, detail: str, doubt: str) -> Refused:
     if reason == Reason.UNAUTHENTICATED:
-        detail += ". If the credential is valid, look for a proxy that removes that header"
+        detail = (
+            f"{detail.partition(':')[0]}: get a new one with `postseal credential create`. "
+            "If the credential is valid, look for a proxy that removes the Authorization header"
+        )
     elif reason == Reason.IDEMPOTENCY_KEY_MISSING:
         detail += ". This client has sent it, so look for a proxy that removes it"
     elif reason == Reason.UNSUPPORTED_MEDIA_TYPE:

@@ -207,7 +207,11 @@ async def read_cursor(connection: Connection, partition: Partition, reader: str 
     """Return the acknowledged position and what to read. `reader` is None for a partition that was never claimed."""
     row = await (await connection.execute(READ_CURSOR + NAMED, structs.asdict(partition))).fetchone()
     if row is None:
-        raise _not_found(partition.subscription, "If a restore or a failover has lost it, restart the reader")
+        advice = (
+            "If a restore or a failover has lost it, restart the reader at position 0, or at a position from before "
+            "the loss. A later position skips events"
+        )
+        raise _not_found(partition.subscription, advice)
     partitions, device, kind, position, current_reader = row
     if partitions != partition.partitions:
         raise Refused(Reason.CONFLICT, f"the subscription has {partitions} partitions: name one as i/{partitions}")
