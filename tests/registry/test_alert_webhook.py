@@ -229,7 +229,11 @@ async def test_a_tenant_without_an_active_key_is_reported_at_once(watched: Watch
     await watched.evaluate("UPDATE signing_keys SET state = 'revoked' WHERE state = 'active'")
     [alert] = await watched.firing()
     assert alert.startswith("key_expiring key/")
-    assert "no active signing key" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+    watched.execute("UPDATE signing_keys SET state = 'revoked'")
+    for verb in ("create", "rotate"):
+        problem = str((await alerts.show_alert_status(watched.operator, Request())).problem)
+        assert f"no active signing key: run `postseal key {verb}`" in problem
+        watched.execute("UPDATE signing_keys SET state = 'next' WHERE keyid = (SELECT min(keyid) FROM signing_keys)")
 
 
 async def test_a_new_webhook_warns_of_credentials_that_could_stop_other_projects_alerts(

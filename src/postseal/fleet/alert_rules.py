@@ -269,12 +269,15 @@ SELECT CASE WHEN cardinality(projects) = 1 THEN projects[1] ELSE '' END, 'creden
               ': replace it with `postseal credential create`, then run `postseal credential revoke`')
 FROM credentials c WHERE tenant = %(tenant)s AND device IS NULL AND expires_at > now() - interval '7 days' AND {soon}
 """.replace("{soon}", health.EXPIRES_SOON)
+KEY_ADVICE: LiteralString = """(
+    SELECT CASE WHEN count(*) > 0 THEN 'run `postseal key rotate`' ELSE 'run `postseal key create`' END
+    FROM signing_keys WHERE tenant = %(tenant)s AND state = 'next'
+)"""
 NO_SIGNING_KEY: LiteralString = """
-SELECT '', 'key/' || keyid, 'no longer signs, so the tenant can send no deliveries, commands or alerts: '
-                            'run `postseal key rotate`'
+SELECT '', 'key/' || keyid, 'no longer signs, so the tenant can send no deliveries, commands or alerts: ' || {advice}
 FROM (SELECT * FROM signing_keys WHERE tenant = %(tenant)s AND state <> 'next' ORDER BY registered_at DESC LIMIT 1) AS k
 WHERE NOT EXISTS (SELECT FROM signing_keys WHERE tenant = %(tenant)s AND state = 'active')
-"""
+""".replace("{advice}", KEY_ADVICE)
 DATABASE_DISK_LOW: LiteralString = """
 SELECT '', 'database', 'is running out of disk space or inodes: enlarge the disk or free some space, but delete no '
                        'file of the database. Broadcasts wait. Below `min_free_disk_mb`, new events and deliveries '

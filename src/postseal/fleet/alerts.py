@@ -29,7 +29,7 @@ from postseal.delivery.destinations import UNHEALTHY
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued, Outbox
 from postseal.errors import AdminError, Reason
 from postseal.fleet import health
-from postseal.fleet.alert_rules import RULES, UNCLAIMED, AlertKind, Rule
+from postseal.fleet.alert_rules import KEY_ADVICE, RULES, UNCLAIMED, AlertKind, Rule
 from postseal.limits import metered
 from postseal.logs import logging_errors
 from postseal.registry import signing_keys
@@ -546,7 +546,7 @@ SELECT nullif(f.evaluated_at, '-infinity') AS evaluated_at, f.project, f.destina
     THEN 'the destination was deleted: choose another with `postseal alert webhook`'
     WHEN f.destination IS NOT NULL
          AND NOT EXISTS (SELECT FROM signing_keys WHERE tenant = f.tenant AND state = 'active')
-    THEN 'alerts wait, because the tenant has no active signing key: run `postseal key rotate`'
+    THEN 'alerts wait, because the tenant has no active signing key: ' || {key_advice}
     WHEN d.disabled_at IS NOT NULL OR {unhealthy}
     THEN 'the destination is disabled or failing: see `postseal destination list`'
     WHEN f.destination IS NOT NULL AND f.head > f.pushed AND EXISTS (
@@ -577,7 +577,7 @@ LEFT JOIN alert_feeds f ON f.tenant = t.tenant
 LEFT JOIN destinations d ON (d.tenant, d.project, d.destination) = (f.tenant, f.project, f.destination)
 LEFT JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
 WHERE t.tenant = %(tenant)s
-""".replace("{unhealthy}", UNHEALTHY)
+""".replace("{unhealthy}", UNHEALTHY).replace("{key_advice}", KEY_ADVICE)
 
 
 @operation("GET", "/v1/admin/alerts/status", command="alert status TENANT")
