@@ -181,7 +181,7 @@ def test_an_event_with_a_taken_key_is_not_advised_to_be_retried(device: Machine)
     assert "a new key" not in device("outbox", "list").err
     with closing(sqlite3.connect(device.home / "device.db")) as database, database:
         database.execute("UPDATE events SET reason = 'idempotency_conflict'")
-    assert "send the data with a new key" in device("outbox", "list").err
+    assert "send it with a new key" in device("outbox", "list").err
 
 
 def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine, operator: Cli, tenant: str):

@@ -34,7 +34,7 @@ REMEDIES = {  # by SQLSTATE
     "40P01": "Try again. PostgreSQL's log names the other session",
     "42501": (
         "Use the login that owns the database and has CREATEROLE. "
-        "A new owner first needs `GRANT postseal_owner TO` its name (adapt this to `role_prefix`). "
+        "A new owner first needs `GRANT postseal_owner TO NAME` (adapt this to `role_prefix`). "
         "`postseal migrate` restores missing grants only in the schema postseal"
     ),
     "53100": "The database's disk is full. Free some space, check the state, then try again",

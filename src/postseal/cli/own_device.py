@@ -702,7 +702,7 @@ def _list(args: Namespace) -> None:
     if any(row.get("reason") == Reason.IDEMPOTENCY_CONFLICT for row in rows):
         say(
             "a retry cannot fix idempotency_conflict, because the service has another event with that key. "
-            "If that event is no copy of this one, send the data with a new key. Then drop this event"
+            "If the data is still missing, send it with a new key. Then drop this event"
         )
     if cursor is not None:
         say(f"there may be more: --after {cursor}")
