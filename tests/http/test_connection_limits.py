@@ -6,6 +6,7 @@ import time
 import zlib
 from contextlib import AbstractContextManager, ExitStack, suppress
 from operator import length_hint
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -109,6 +110,20 @@ def test_one_tenant_cannot_keep_all_connections(site: Site, monkeypatch: pytest.
         assert stack.enter_context(small.client()).ask(get("/healthz")).status == 200
         assert greedy[-1].is_closed()
         assert small.ask(get("/healthz")).status == 503
+
+
+def test_a_large_tenant_cannot_displace_a_small_one_at_a_single_address(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
+    rival = enrol(site.access, tenant="widespread")
+    own, spread = (get("/v1/keys", each.token.reveal()) for each in (site.device, rival))
+    with running_site_of(site, 7, monkeypatch) as small, ExitStack() as stack:
+        modest = [stack.enter_context(Client(small.port, source="127.0.0.2")) for _ in range(3)]
+        greedy = [stack.enter_context(Client(small.port, source=f"127.0.0.{host}")) for host in range(3, 7)]
+        assert {client.ask(own).status for client in modest} | {client.ask(spread).status for client in greedy} == {200}
+        assert small.ask(get("/healthz")).status == 200
+        assert [client.ask(own).status for client in modest] == [200] * 3
 
 
 @pytest.mark.parametrize("has_same_address", [False, True])
@@ -454,6 +469,24 @@ def test_response_has_date_but_no_server_header(site: Site) -> None:
     answer = site.ask(get("/healthz"))
     assert "server" not in answer.headers
     assert answer.headers["date"].endswith("GMT")
+
+
+def test_the_kernel_keeps_little_of_an_unread_response_and_nothing_after_the_timeout(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each connection kept megabytes in the kernel for minutes after the server had dropped it."""
+    unsent, add = list[int](), server.ConnectionLimiter.add_unread
+
+    def list_unsent() -> list[int]:
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+        return [int(row[4].partition(":")[0], 16) for row in rows if row[1].endswith(f":{site.port:04X}")]
+
+    monkeypatch.setattr(server, "UNREAD_S", 0.0)
+    monkeypatch.setattr(server.ConnectionLimiter, "add_unread", lambda *a: unsent.append(max(list_unsent())) or add(*a))
+    with Client(site.port, buffer_bytes=4096) as client:
+        client.send(get("/openapi.json") * 64)
+        until(lambda: unsent and not any(list_unsent()))
+    assert 0 < unsent[0] < 2 * server.KERNEL_UNSENT_BYTES
 
 
 def test_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

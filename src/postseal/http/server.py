@@ -13,6 +13,8 @@ import math
 import os
 import re
 import socket
+import struct
+import sys
 import time
 from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Collection, Generator, Mapping, Sequence
@@ -72,6 +74,7 @@ MAX_EXCESS = 16  # Connections over the limit that stay open until the client ha
 SHARES = 16  # A peer, a tenant, a caller or all anonymous clients may keep 1/SHARES of a full process's connections.
 SAMPLED_CONNECTIONS = 32  # Enough to find a caller that has a large part of a peer's or a tenant's connections.
 WRITE_BUFFER_BYTES = 16 * 1024
+KERNEL_UNSENT_BYTES = 512 * 1024  # Per connection. By default, the kernel takes megabytes that no limit here sees.
 WRITE_PART_BYTES = 64 * 1024
 IDLE_S = 20
 EVICTABLE_S = 1.0  # Time to send a request before a full process may evict the connection.
@@ -79,6 +82,7 @@ UNREAD_S = 30.0
 LINGER_S = 2.0
 DISCARD_PAUSE_S = 0.05
 
+_TCP_NOTSENT_LOWAT = 25  # Linux's number. Some builds of Python lack the constant.
 _CONNECTION = "postseal.connection"
 _REQUEST_LINE = re.compile(rb"(?:\r\n)?([a-z_-]+) ([!-~]+) http/1\.([01])\r\n")
 _CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*([0-9]+)")
@@ -153,6 +157,9 @@ class _FairAcceptor:
 
     async def _connect(self, client: socket.socket) -> None:
         try:
+            if sys.platform == "linux":
+                with suppress(OSError):  # A sandbox may lack the option.
+                    client.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES)
             await self._loop.connect_accepted_socket(self._make_protocol, client)
         except OSError:
             client.close()
@@ -318,8 +325,7 @@ class ConnectionLimiter:
         victim = (
             self._find_anonymous()
             or _find_expired(self.idle_since)
-            or self._choose(self.by_peer.find_over_share(network))
-            or self._choose(self.by_tenant.find_over_share(UNKNOWN_TENANT))
+            or self._find_over_share(network)
             or next(iter(self.claiming), None)  # Many small tenants can fill the process with long polls.
             or _find_expired(self.uploading_since)
         )
@@ -339,6 +345,15 @@ class ConnectionLimiter:
             return oldest
         most = self.by_caller.largest_group()
         return next(iter(most)) if len(most) > len(self.anonymous) else oldest
+
+    def _find_over_share(self, network: str) -> HttpConnection | None:
+        """Take a connection from the largest tenant, preferably at the largest peer.
+
+        The peer alone does not decide, because a small tenant's devices may share one address.
+        """
+        of_tenant = self.by_tenant.find_over_share(UNKNOWN_TENANT)
+        at_peer = self._choose(self.by_peer.find_over_share(network))
+        return at_peer if not of_tenant or at_peer in of_tenant else self._choose(of_tenant)
 
     def _choose(self, connections: Collection[HttpConnection]) -> HttpConnection | None:
         """Choose among the connections of a peer or a tenant that exceeds its share.
@@ -364,7 +379,7 @@ class ConnectionLimiter:
 
     def add_unread(self, connection: HttpConnection) -> None:
         """Start the write timeout."""
-        self.unread[connection] = asyncio.get_running_loop().call_later(UNREAD_S, connection.transport.abort)
+        self.unread[connection] = asyncio.get_running_loop().call_later(UNREAD_S, connection.reset)
         self.limit_unread()
 
     def limit_unread(self) -> None:
@@ -376,7 +391,7 @@ class ConnectionLimiter:
             )
             del sizes[oldest]
             self.unread.pop(oldest).cancel()
-            oldest.transport.abort()
+            oldest.reset()
 
     def abort_all(self) -> None:
         """Drop every connection, which cancels its handler."""
@@ -658,6 +673,12 @@ class HttpConnection(asyncio.BufferedProtocol):
             if self._buffer:
                 self._parse()
 
+    def reset(self) -> None:
+        """Drop the connection and its unsent bytes. After a normal close, the kernel would keep them for minutes."""
+        with suppress(OSError):  # The socket may be closed already.
+            self.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.transport.abort()
+
     def _set_tenant(self, tenant: str | None) -> None:
         if self._is_closed:
             return
@@ -739,7 +760,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._flush()
         self._is_closed = True
         self._cancel_timer()
-        self._timer = self._loop.call_later(UNREAD_S, self.transport.abort)
+        self._timer = self._loop.call_later(UNREAD_S, self.reset)
         self._loop.call_soon(self._detach)
         if self._is_discarding or self._buffer or self._deadline is not None:
             # Closing a socket with unread input sends a reset, which can destroy the response.
