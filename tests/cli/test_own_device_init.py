@@ -48,6 +48,16 @@ def test_a_rename_names_the_events_that_it_moves(device: Machine, operator: Cli,
     assert ran.err.startswith(f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n")
 
 
+def test_an_init_does_not_replace_a_device_that_another_init_has_just_enrolled(
+    device: Machine, service: Service, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: both found the home empty, so the later one changed the device without a confirmation."""
+    monkeypatch.setattr(own_device, "_find_identity", lambda _home: None)
+    ran = device("init", tenant, "d2", "--url", service.url, "--code", invitation_code(operator, tenant, "d2"))
+    assert f"another process has enrolled this home as d1 of {tenant}" in ran.why
+    assert device("status").text.startswith("d1 of ")
+
+
 def test_a_terminal_is_asked_before_the_home_becomes_another_device(
     device: Machine, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
 ):

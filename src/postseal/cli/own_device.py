@@ -345,8 +345,14 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     home.create()
     is_repeat = old is not None and is_fleet_code and not args.restored
     enables_keyring = _choose_key_store(home, wants_keyring=args.keyring, is_enrolled=bool(old), is_repeat=is_repeat)
+
+    def may_replace(found: Identity) -> bool:
+        """Whether the confirmation above covers this device. Another `init` may have changed the home since."""
+        is_known = old is not None and (found.url, found.tenant, found.device) == (old.url, old.tenant, old.device)
+        return args.yes or is_known or is_fleet_code
+
     try:
-        enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
+        enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, may_replace=may_replace, **target)
     except (DeviceError, KeyboardInterrupt) as error:  # A keyring may wait for a password.
         if enables_keyring and not _find_identity(home):  # An enrolment can fail after storing the identity.
             home.keyring.unlink()

@@ -99,7 +99,15 @@ class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):
 @hides_locals
 @retry_repaired
 def enrol(
-    home: Home, *, url: str, tenant: str, device: str, code: str, skip_sync: bool = False, restored: bool = False
+    home: Home,
+    *,
+    url: str,
+    tenant: str,
+    device: str,
+    code: str,
+    skip_sync: bool = False,
+    restored: bool = False,
+    may_replace: Callable[[Identity], bool] = lambda _: True,
 ) -> None:
     """Enrol a device in `home`. Raises DeviceError. A failed call can be repeated with the same code.
 
@@ -107,6 +115,7 @@ def enrol(
     The previous device syncs first, unless `skip_sync`: an event may then arrive under both names, and an
     acknowledged event that a restored service has lost is not sent again.
     The name, the tenant and the service cannot change while a process receives commands.
+    `may_replace` is asked about the previous device once no other enrolment can change it.
 
     `restored` states that `url` serves this device's own tenant, even if it was created again after a restore. The
     device then keeps all its events and sends them there. The names of the tenant and the device must stay the same.
@@ -134,6 +143,9 @@ def enrol(
                 if code.startswith(FLEET_CODE_PREFIX) and not (device or restored or _find_identity(store)):
                     _enrol_unnamed(home, store, url, tenant, code)
                 elif not is_enrolled(is_brief=False):  # Another process may have been faster.
+                    if (previous := _find_identity(store)) and not may_replace(previous):
+                        problem = f"another process has enrolled this home as {previous.device} of {previous.tenant}"
+                        raise DeviceError(problem, "A second device needs its own --home. The code is still unused.")
                     _enrol(home, store, url, tenant, device, code, skip_sync=skip_sync, restored=restored)
             except NotEnrolled:
                 _dismiss_failed_attempts(home, store)
@@ -661,7 +673,9 @@ def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is
             "Check the tenant and the name first, then ask an operator for a new code. If that fails too, the device"
             f" may be retired, or have too many keys: ask the operator to revoke old ones. {NEW_NAME}"
         )
-        if is_own_name:  # An earlier run may have been killed after its enrolment.
+        if not is_own_name:
+            advice += " If an earlier attempt with another code was interrupted, repeat it with that code."
+        else:  # An earlier run may have been killed after its enrolment.
             advice = (
                 f"This home is already enrolled as {device}. If an earlier run used this code and"
                 f" `postseal device status` shows no problem, nothing more is needed. Otherwise: {advice}"
