@@ -364,7 +364,7 @@ def test_a_form_keeps_its_input_after_the_session_has_ended(page: Page, tenant: 
     dialog.get_by_role("button").click()
     expect(dialog.locator("form").get_by_text("Your session has ended")).to_be_visible()
     page.keyboard.press("Escape")
-    page.wait_for_selector("#secret")
+    page.wait_for_function("() => localStorage.requested?.includes('/destinations/orders')")  # The next page.
 
 
 def test_a_form_keeps_its_input_after_a_sign_in_to_another_tenant(

@@ -667,6 +667,30 @@ def test_no_page_gives_advice_about_http_for_a_nats_url(site: ConsoleSite, tenan
     assert [path for path in paths if visitor.get(tenant.base + path).find("allowed_cidrs")] == []
 
 
+def test_a_destination_with_nothing_left_to_send_is_not_shown_as_failing(site: ConsoleSite, tenant: Tenant):
+    """Regression: the list and the page said "Failing", while Now said that all is well."""
+    visitor, orders = site.sign_in(), tenant.base + "destinations/orders"
+    tenant.sql("UPDATE destination_health SET failing_since = now(), last_code = 'status_5xx' WHERE tenant = %s")
+    assert visitor.get(orders).find("Redrive dead letters|Failing since") == ["Redrive dead letters", "Failing since"]
+    tenant.sql("UPDATE settlements SET code = 'rejected' WHERE tenant = %s AND state = 'dead'")
+    assert visitor.get(orders).find(r"\w+ dead letters") == ["Dismiss dead letters"]
+    tenant.sql("DELETE FROM settlements WHERE tenant = %s AND state = 'dead'")
+    tenant.sql(
+        "UPDATE destination_health h SET settled = d.highest FROM destinations d "
+        "WHERE h.tenant = %s AND d.tenant = h.tenant AND d.stream = h.stream"
+    )
+    for path in (orders, tenant.base + "destinations"):
+        assert set(visitor.get(path).find(r'class="badge \w+">(Failing|Last failed)')) == {"Last failed"}
+
+
+def test_a_delivery_with_a_revoked_key_says_how_to_replace_it(site: ConsoleSite, tenant: Tenant):
+    visitor = site.sign_in()
+    paths = set(visitor.get(tenant.base + "deliveries?state=pending").find(r'href="[^"]+/(deliveries/[^"]+)"'))
+    for expected in (False, True):
+        assert {bool(visitor.get(tenant.base + path).find("signing key is revoked")) for path in paths} == {expected}
+        tenant.sql("UPDATE signing_keys SET state = 'revoked' WHERE tenant = %s")
+
+
 def test_a_failing_webhook_is_listed_once(site: ConsoleSite, tenant: Tenant):
     tenant.sql("UPDATE destination_health SET failing_since = NULL WHERE tenant = %s")
     tenant.sql("UPDATE webhooks SET failing_since = now(), last_code = 'status_5xx' WHERE tenant = %s")

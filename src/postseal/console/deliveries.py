@@ -18,7 +18,7 @@ from postseal.console.rendering import redirect
 from postseal.console.visit import NONE, PAGE_ROWS, Page, Visit
 from postseal.database.pool import Connection
 from postseal.delivery.commands import OneCommand, show_command
-from postseal.delivery.deliveries import DeliveryDetails, TenantDelivery, show_delivery
+from postseal.delivery.deliveries import DeliveryDetails, TenantDelivery, advise_on_key, show_delivery
 from postseal.delivery.intents import Cursor, IntentQuery, list_intents
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason, Refused
@@ -262,7 +262,9 @@ async def delivery_page(visit: Visit, name: TenantDelivery) -> Page | Response:
         return redirect(f"/{visit.operator.tenant}/{delivery.project}/deliveries/{name.delivery}")
     is_command = delivery.mode == "pull"
     command = await visit.run(show_command, OneCommand(visit.project, name.delivery)) if is_command else None
-    return Page("delivery.html", delivery=delivery, command=command, data=await _read_data(visit, delivery))
+    advice = advise_on_key(delivery.state, delivery.code, is_revoked=bool(delivery.is_key_revoked))
+    data = await _read_data(visit, delivery)
+    return Page("delivery.html", delivery=delivery, command=command, data=data, revoked_advice=advice)
 
 
 async def _read_data(visit: Visit, delivery: DeliveryDetails) -> Any:

@@ -503,10 +503,14 @@ class TenantDelivery(Request):
     delivery: DeliveryId
 
 
-KEY_REVOKED = (
-    "Its signing key is revoked, and a retry keeps the signature. Check that no attempt has taken effect. "
-    "Then cancel or dismiss it, and send it again with a new idempotency key."
-)
+def advise_on_key(state: str, code: str | None, *, is_revoked: bool) -> str | None:
+    """Say how to replace a delivery that its revoked signing key keeps from arriving, or return None."""
+    if not is_revoked or state not in ("pending", "dead") or code == Code.REJECTED:
+        return None
+    return (
+        "Its signing key is revoked, and a retry keeps the signature. Check that no attempt has taken effect. "
+        "Then cancel or dismiss it, and send it again with a new idempotency key."
+    )
 
 
 def _as_sentence(advice: str) -> str:
@@ -544,8 +548,8 @@ def _view(delivery: Document) -> View:
             record["advice"] = f"{_as_sentence(fix)} `postseal destination test` may show the specific cause."
         elif delivery["destinationDisabledReason"] in ("operator", "gone") and delivery["state"] == "pending":
             record["advice"] = "Resume its deliveries with `postseal destination enable`."
-    if "isKeyRevoked" in record and delivery["state"] in ("pending", "dead") and code != Code.REJECTED:
-        record["advice"] = KEY_REVOKED
+    if replacement := advise_on_key(delivery["state"], code, is_revoked="isKeyRevoked" in record):
+        record["advice"] = replacement
     if delivery["state"] in ("pending", "delivering"):  # The limit would confuse: refunds and redrives raise it.
         record["attemptsLeft"] = delivery["attemptLimit"] - delivery["attempt"]
     return [record, "", Table(attempts, ("attempt", "endedAtMs", "code", "status"))] if attempts else record

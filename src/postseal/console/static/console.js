@@ -131,7 +131,8 @@ async function refresh({ force }) {
   if (liveButton) liveButton.textContent = (isHeldBack || !isCurrent) && !sessionStorage.paused ? "Waiting" : "Live";
   if (isCurrent && !isHeldBack) regions.forEach((region, index) => replaceRegion(region, fresh[index]));
   // The change may have deleted the object that this page shows.
-  if (mustReload && mayLeave()) location.assign($(".parent")?.href ?? location.href);
+  const parent = mustReload && !$("form[action='/sign-in']", page) ? $(".parent") : null;
+  if (mustReload && mayLeave()) location.assign(parent?.href ?? location.href);
 }
 
 async function keepCurrent() {
