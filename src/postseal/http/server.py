@@ -14,7 +14,6 @@ import os
 import re
 import socket
 import struct
-import sys
 import time
 from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Collection, Generator, Mapping, Sequence
@@ -74,7 +73,6 @@ MAX_EXCESS = 16  # Connections over the limit that stay open until the client ha
 SHARES = 16  # A peer, a tenant, a caller or all anonymous clients may keep 1/SHARES of a full process's connections.
 SAMPLED_CONNECTIONS = 32  # Enough to find a caller that has a large part of a peer's or a tenant's connections.
 WRITE_BUFFER_BYTES = 16 * 1024
-KERNEL_UNSENT_BYTES = 512 * 1024  # Per connection. By default, the kernel takes megabytes that no limit here sees.
 WRITE_PART_BYTES = 64 * 1024
 IDLE_S = 20
 EVICTABLE_S = 1.0  # Time to send a request before a full process may evict the connection.
@@ -82,7 +80,6 @@ UNREAD_S = 30.0
 LINGER_S = 2.0
 DISCARD_PAUSE_S = 0.05
 
-_TCP_NOTSENT_LOWAT = 25  # Linux's number. Some builds of Python lack the constant.
 _CONNECTION = "postseal.connection"
 _REQUEST_LINE = re.compile(rb"(?:\r\n)?([a-z_-]+) ([!-~]+) http/1\.([01])\r\n")
 _CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*([0-9]+)")
@@ -157,9 +154,6 @@ class _FairAcceptor:
 
     async def _connect(self, client: socket.socket) -> None:
         try:
-            if sys.platform == "linux":
-                with suppress(OSError):  # A sandbox may lack the option.
-                    client.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES)
             await self._loop.connect_accepted_socket(self._make_protocol, client)
         except OSError:
             client.close()
