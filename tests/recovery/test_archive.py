@@ -583,8 +583,8 @@ async def test_a_body_limit_stops_only_its_tenant_and_an_outage_ends_the_run(his
     history.execute(AGE + SWEEP)
     s3.fault = lambda request: Response(status=507) if request.method == "PUT" else None
     assert [each.split()[0] for each in (await history.archive()).failed] == ["acme", "beta", "gamma", "all"]
-    s3.fault = lambda request: Response(status=413) if request.method == "PUT" and "/acme/" in request.path else None
-    assert re.match(r"acme .*HTTP 413", await history.failure())
+    s3.fault = lambda request: Response(status=413) if request.method == "PUT" and "omega" not in request.path else None
+    assert ["HTTP 413" in each for each in (await history.archive()).failed] == [True] * 3
     assert s3.objects.list("omega").collect()
 
 

@@ -68,12 +68,12 @@ MAX_OBJECT_BYTES = 256 << 20  # A full part has about 20 MB.
 REQUEST_TIMEOUT = timedelta(minutes=2)
 RETRY_PAUSES_S = (0.5, 2.0, 10.0)
 """The library's own retries are off. They do not cover an upload after a timeout or a conflict."""
-MAX_FAILURES_IN_A_ROW = 3  # Tenants. If the storage hangs, each costs minutes.
+MAX_FAILED_TENANTS = 3  # Since the last written part. If the storage hangs, each tenant costs minutes.
 LISTING_TIMEOUT_S = 900.0  # A faulty storage can return the same page forever.
 TEMPORARY_PREFIX = "postseal-part-"
 ABANDONED_AFTER_S = 3_600.0
 """A younger temporary folder is never removed, because its run may not have locked it yet."""
-OBJECT_CODES = re.compile(r"AccessDenied|InvalidObjectState|KMS\.(?!Throttling)")
+OBJECT_CODES = re.compile(r"AccessDenied|EntityTooLarge|InvalidObjectState|KMS\.(?!Throttling)")
 """The lasting S3 errors that can affect a single object."""
 BRIEF_CODES = re.compile(r"RequestTimeout|OperationAborted|KMS\.Throttling")
 """The S3 errors that a retry can overcome."""
@@ -291,7 +291,10 @@ def _explain(error: Exception, *, is_rows_file: bool) -> tuple[type[StorageError
         return kind, f"{code}. {S3_ADVICE.get(code, DEFAULT_ADVICE)}"
     if status := re.search(r"status code: (\d{3})", message):
         advice = "Check AWS_ENDPOINT_URL, and the rules and body limit of any proxy before the storage."
-        return _BriefFault if int(status[1]) in BRIEF_STATUSES else StorageError, f"HTTP {status[1]}. {advice}"
+        kind = (
+            _BriefFault if int(status[1]) in BRIEF_STATUSES else ObjectRefused if status[1] == "413" else StorageError
+        )
+        return kind, f"HTTP {status[1]}. {advice}"
     if "Received redirect" in message:
         return StorageError, "the storage redirects the request. Check AWS_REGION and AWS_ENDPOINT_URL."
     if "invalid path" in message:
@@ -409,10 +412,10 @@ async def archive(
             totals.locked.append(tenant)
         except (ArchiveError, ObjectRefused) as error:  # Each tenant has its own folder.
             totals.failed.append(f"{tenant} ({error})")
-        except StorageError as error:  # A body limit or a slow link may stop only the tenants that have large files.
+        except StorageError as error:  # A slow link may stop only the tenants that have large files.
             totals.failed.append(f"{tenant} ({error})")
             failures[totals.parts] += 1
-            if failures[totals.parts] >= MAX_FAILURES_IN_A_ROW:
+            if failures[totals.parts] >= MAX_FAILED_TENANTS:
                 totals.failed.append("all later tenants (not tried: use --tenant to archive one of them)")
                 break
         except OSError as error:
