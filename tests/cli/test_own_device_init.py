@@ -55,7 +55,8 @@ def test_an_init_does_not_replace_a_device_that_another_init_has_just_enrolled(
     monkeypatch.setattr(own_device, "_find_identity", lambda _home: None)
     ran = device("init", tenant, "d2", "--url", service.url, "--code", invitation_code(operator, tenant, "d2"))
     assert f"another process has enrolled this home as d1 of {tenant}" in ran.why
-    assert device("status").text.startswith("d1 of ")
+    code = invitation_code(operator, tenant, "d1", "--add-key")
+    assert device("init", tenant, "d1", "--url", service.url, "--code", code).text.startswith("d1 of ")
 
 
 def test_a_terminal_is_asked_before_the_home_becomes_another_device(

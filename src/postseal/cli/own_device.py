@@ -348,8 +348,9 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
 
     def may_replace(found: Identity) -> bool:
         """Whether the confirmation above covers this device. Another `init` may have changed the home since."""
-        is_known = old is not None and (found.url, found.tenant, found.device) == (old.url, old.tenant, old.device)
-        return args.yes or is_known or is_fleet_code
+        names = {name: getattr(found, name) for name in target}
+        is_unchanged = old is not None and names == {name: getattr(old, name) for name in target}
+        return args.yes or is_fleet_code or is_unchanged or names == target
 
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, may_replace=may_replace, **target)
