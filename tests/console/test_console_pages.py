@@ -674,20 +674,23 @@ def test_a_destination_with_nothing_left_to_send_is_not_shown_as_failing(site: C
     assert visitor.get(orders).find("Redrive dead letters|Failing since") == ["Redrive dead letters", "Failing since"]
     tenant.sql("UPDATE settlements SET code = 'rejected' WHERE tenant = %s AND state = 'dead'")
     assert visitor.get(orders).find(r"\w+ dead letters") == ["Dismiss dead letters"]
-    tenant.sql("DELETE FROM settlements WHERE tenant = %s AND state = 'dead'")
     tenant.sql(
         "UPDATE destination_health h SET settled = d.highest FROM destinations d "
         "WHERE h.tenant = %s AND d.tenant = h.tenant AND d.stream = h.stream"
     )
-    for path in (orders, tenant.base + "destinations"):
-        assert set(visitor.get(path).find(r'class="badge \w+">(Failing|Last failed)')) == {"Last failed"}
+    for expected in ("Failing", "Last failed"):
+        for path in (orders, tenant.base + "destinations?search=orders"):
+            assert visitor.get(path).find(r'class="badge \w+">(Failing|Last failed)') == [expected]
+        tenant.sql("DELETE FROM settlements WHERE tenant = %s AND state = 'dead'")
 
 
 def test_a_delivery_with_a_revoked_key_says_how_to_replace_it(site: ConsoleSite, tenant: Tenant):
     visitor = site.sign_in()
-    paths = set(visitor.get(tenant.base + "deliveries?state=pending").find(r'href="[^"]+/(deliveries/[^"]+)"'))
-    for expected in (False, True):
-        assert {bool(visitor.get(tenant.base + path).find("signing key is revoked")) for path in paths} == {expected}
+    path = visitor.get(tenant.base + "deliveries?state=dead&destination=orders").find(
+        r'href="[^"]+/(deliveries/[^"]+)"'
+    )[0]
+    for expected in ({"Redrive", "Then redrive"}, {"key is revoked"}):
+        assert set(visitor.get(tenant.base + path).find("Redrive|Then redrive|key is revoked")) == expected
         tenant.sql("UPDATE signing_keys SET state = 'revoked' WHERE tenant = %s")
 
 
