@@ -115,6 +115,13 @@ def test_several_dead_letters_are_redriven(on_database: Cli, access: Access):
     assert on_database("dead-letter", "redrive", "acme", "apollo", *deliveries).text.count("1 redriven") == 2
 
 
+def test_a_broadcast_to_an_empty_project_warns(on_database: Cli, access: Access):
+    new_destination(access, "orders")
+    assert on_database("key", "create", "acme").code == 0
+    ran = on_database("broadcast", "send", "acme", "apollo", "proposal-decision", json.dumps(decision()), "--all")
+    assert (ran.code, "reaches no device" in ran.err) == (0, True)
+
+
 def test_a_broadcast_to_only_unknown_devices_fails(on_database: Cli, access: Access):
     new_destination(access, "d1", mode="pull")
     assert on_database("key", "create", "acme").code == 0

@@ -307,6 +307,7 @@ def test_a_script_that_cannot_start_names_the_remedy(plane: Plane, home: Path, d
         process.communicate(timeout=WAIT_LIMIT_S)
     [condition] = device.status().conditions
     assert (condition.code, "LF line endings" in condition.advice) == ("handler_failed", True)
+    assert "until the service's next retry" in condition.advice
 
 
 def test_a_queue_of_quick_programs_does_not_hold_back_results(plane: Plane, home: Path):

@@ -238,9 +238,10 @@ def nested(levels: int) -> bytes:
         (b'{"type":"object","type":"object"}', 'repeats the member "type"'),
         (b'{"properties":{"a\\n":{},"a\\n":{}}}', 'repeats the member "a\\n"'),
         (b'{"maximum":NaN}', "with type"),
+        (b'{"a":\n  ?}', "line 2, column 3"),
         (b" " * (MAX_SCHEMA_BYTES + 1), "longer than 65536 bytes"),
     ],
-    ids=range(12),
+    ids=range(13),
 )
 def test_an_invalid_json_file_is_rejected_by_name(raw: bytes, rule: str):
     message = refusal(raw)

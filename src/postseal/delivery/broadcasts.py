@@ -328,6 +328,8 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
     )
     if accepted.new and operator.gate.is_disk_low():
         operator.warnings.add(WAITS_FOR_SPACE)
+    if request.all_devices and not accepted.devices:
+        operator.warnings.add("the broadcast reaches no device, because the project has none: check its name")
     if accepted.unknown:
         operator.warnings.add(f"{DEVICES_SKIPPED}, such as {', '.join(accepted.unknown)}")
     if accepted.new and left:

@@ -150,7 +150,8 @@ def check_tenant_schema(raw: bytes) -> str:
             _compile_validator(schema)
             return name
         case {"properties": {"kind": _}}:
-            raise SchemaError(("properties", "kind"), 'must be a name with a dot, such as {"const": "acme.reading"}')
+            problem = 'must be a lower-case name with a dot, such as {"const": "acme.reading"}'
+            raise SchemaError(("properties", "kind"), problem)
         case _:
             raise SchemaError(("properties", "kind"), 'is missing: add a name, such as {"const": "acme.reading"}')
 
@@ -176,6 +177,8 @@ def parse_schema(raw: bytes) -> Any:
             raw.decode("utf-8-sig"), object_pairs_hook=unique, parse_float=finite, parse_constant=finite
         )
         json.dumps(schema, ensure_ascii=False).encode()  # fails on a lone surrogate
+    except json.JSONDecodeError as error:
+        raise SchemaError((), f"not a JSON document: check line {error.lineno}, column {error.colno}") from None
     except ValueError, RecursionError:
         raise SchemaError((), "not a JSON document in UTF-8, or nested too deep") from None
     return schema

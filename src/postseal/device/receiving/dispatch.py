@@ -219,7 +219,8 @@ class Dispatcher:
         lease.verdict, delivery = "retry", lease.delivery
         log.error("command %s failed and may be retried", command.id, exc_info=error)
         if isinstance(error, HomeUnusable | HandlerUnusable):
-            self.failures.report(delivery, error.code, f"a command fails ({error.problem})", error.advice)
+            advice = f"{error.advice} After the fix, this message stays until the service's next retry succeeds."
+            self.failures.report(delivery, error.code, f"a command fails ({error.problem})", advice)
         else:
             problem = f"the application's handler fails ({_name_cause(error)})"
             advice = "Unless the command has ended since, the service retries it. See the application's log."
