@@ -59,6 +59,21 @@ def test_an_init_does_not_replace_a_device_that_another_init_has_just_enrolled(
     assert device("init", tenant, "d1", "--url", service.url, "--code", code).text.startswith("d1 of ")
 
 
+def test_an_init_does_not_switch_to_the_keyring_after_another_init_has_stored_a_key_file(
+    device: Machine, service: Service, tenant: str, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the home then looked for its key in the keyring, and could not send."""
+    find, held = own_device._find_identity, list[bool]()
+
+    def find_late(home: Home) -> object:
+        held.append(home.is_locked("reconfiguring"))
+        return find(home) if len(held) > 1 else None
+
+    monkeypatch.setattr(own_device, "_find_identity", find_late)
+    assert "are in files" in device("init", tenant, "d1", "--url", service.url, "--code", "c", "--keyring").why
+    assert (held, (device.home / "keyring").exists()) == ([False, True], False)
+
+
 def test_a_terminal_is_asked_before_the_home_becomes_another_device(
     device: Machine, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
 ):

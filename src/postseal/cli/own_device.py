@@ -18,7 +18,7 @@ import time
 from argparse import ArgumentParser, Namespace
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
-from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, redirect_stderr, redirect_stdout, suppress
 from datetime import UTC, datetime
 from functools import cache, partial
 from importlib import import_module
@@ -325,6 +325,13 @@ def _choose_key_store(home: Home, *, wants_keyring: bool, is_enrolled: bool, is_
     return False
 
 
+def _undo_keyring(home: Home) -> None:
+    """Return to key files, unless an enrolment has stored its identity or is still running."""
+    with suppress(DeviceError), home.lock("reconfiguring", timeout_s=1):
+        if not _find_identity(home):
+            home.keyring.unlink()
+
+
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
     """Return whether this is a script's repeat: a code that has changed nothing, without --restored."""
     old = _find_identity(home)
@@ -343,8 +350,13 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     if old and not args.yes and (args.restored or not is_fleet_code):
         _confirm_replacement(home, old, is_restored=args.restored, **target)
     home.create()
-    is_repeat = old is not None and is_fleet_code and not args.restored
-    enables_keyring = _choose_key_store(home, wants_keyring=args.keyring, is_enrolled=bool(old), is_repeat=is_repeat)
+    # Another `init` may be enrolling this home with key files.
+    with home.lock("reconfiguring") if args.keyring and not old else nullcontext():
+        is_enrolled = bool(old or (args.keyring and _find_identity(home)))
+        is_repeat = is_enrolled and is_fleet_code and not args.restored
+        enables_keyring = _choose_key_store(
+            home, wants_keyring=args.keyring, is_enrolled=is_enrolled, is_repeat=is_repeat
+        )
 
     def may_replace(found: Identity) -> bool:
         """Whether the confirmation above covers this device. Another `init` may have changed the home since."""
@@ -355,8 +367,8 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, may_replace=may_replace, **target)
     except (DeviceError, KeyboardInterrupt) as error:  # A keyring may wait for a password.
-        if enables_keyring and not _find_identity(home):  # An enrolment can fail after storing the identity.
-            home.keyring.unlink()
+        if enables_keyring:
+            _undo_keyring(home)
         if not (is_repeat and isinstance(error, CodeRefused | Unreachable)):
             raise
         say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
