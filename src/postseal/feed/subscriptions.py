@@ -113,6 +113,9 @@ WITH created AS (
 INSERT INTO subscription_cursors (tenant, project, subscription, partition)
 SELECT tenant, project, subscription, generate_series(1, partitions) FROM created
 """
+LOCK_CURSORS: LiteralString = "SELECT FROM subscription_cursors s {named} ORDER BY partition FOR NO KEY UPDATE".replace(
+    "{named}", NAMED
+)
 # Replacing the token fences the current reader, whose next acknowledgement would otherwise undo the move.
 MOVE: LiteralString = """
 UPDATE subscription_cursors s
@@ -355,6 +358,7 @@ class Seek(SubscriptionName):
 async def seek_subscription(operator: Operator, request: Seek) -> Subscription:
     """Move a subscription's cursors to replay or skip events. Its readers must claim their partitions again."""
     connection, feed, name = operator.connection, FeedKey(operator.tenant, request.project), request.subscription
+    await operator.execute(LOCK_CURSORS, request)  # The audit event must show the positions that this seek replaces.
     before = await describe(connection, feed, name)
     position = await _move(connection, feed, name, request.position)
     await operator.audit("subscription.seek", feed.project, subscription=name, before=before.positions, to=position)

@@ -346,7 +346,8 @@ SCAN: LiteralString = """
 SELECT credential_id, device, chain, generation, revoked_at IS NULL AND clock_timestamp() < expires_at AS is_valid,
        revoked_at IS NULL AND (device IS NOT NULL OR clock_timestamp() < expires_at)
        AND (%(role)s::text IS NULL OR role = %(role)s)
-       AND (%(project)s::text IS NULL OR %(project)s = ANY (projects)) AS matches
+       AND (%(project)s::text IS NULL OR %(project)s = ANY (projects))
+       AND (%(project)s::text IS NULL OR %(include_shared)s OR cardinality(projects) = 1) AS matches
 FROM credentials
 WHERE tenant = %(tenant)s AND (%(device)s::text IS NULL OR device = %(device)s)
   AND (created_at, credential_id) <= (

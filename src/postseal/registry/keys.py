@@ -419,6 +419,8 @@ async def revoke_key(operator: Operator, request: KeyName) -> None:
 )
 async def remove_key(operator: Operator, request: KeyName) -> None:
     """Remove a key that is no longer needed. Its envelopes become `key_unknown`. The public key stays stored."""
+    # `place_hold` waits for this lock, so no hold can begin between the check and the commit.
+    await operator.execute("SELECT FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE")
     key = await _lock_key(operator, request.keyid)
     # Otherwise the outcome would reveal whether the tenant has a legal hold.
     if not await operator.covers_tenant() and (await _read_uses(operator, [key]))[key.keyid]:
