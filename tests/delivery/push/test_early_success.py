@@ -1,4 +1,4 @@
-"""A receiver may respond with 2xx before it has read the request."""
+"""A receiver may respond, even with 2xx, before it has read the request."""
 
 import asyncio
 import select
@@ -20,6 +20,7 @@ from until import until_async
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("scheme", ["http", "https"])]
 
 ACCEPTED = response(202)
+TCP_CLOSE = b"\x07"  # Linux's state of a socket that has been reset.
 IN_KERNEL, BEYOND_KERNEL = 30_000, 8 << 20
 """Body sizes. Both exceed the receiver's buffer, and the second also exceeds the send buffer."""
 
@@ -142,3 +143,30 @@ async def test_a_timeout_after_the_response_resets_the_connection(authority: Aut
         await asyncio.wait([sending])
         assert (sending.cancelled(), sender.pool.open) == (True, set())
         assert await asyncio.to_thread(count_received, peer, IN_KERNEL) < IN_KERNEL
+
+
+@pytest.mark.parametrize("answer", [response(400), response(500), b"junk\r\n\r\n", b""])
+async def test_a_failed_push_leaves_no_unsent_bytes_in_the_kernel(authority: Authority, scheme: str, answer: bytes):
+    """They stayed for minutes, and could reach the receiver after the next ordered delivery."""
+
+    def fail() -> socket.socket:
+        peer = listener.accept()[0]
+        peer.settimeout(60)
+        if scheme == "https":
+            peer = authority.serving("IP:127.0.0.1").wrap_socket(peer, server_side=True)
+        peer.recv(1)
+        peer.sendall(answer)
+        with peer:
+            raw = socket.fromfd(peer.fileno(), socket.AF_INET, socket.SOCK_STREAM)
+        if not answer:
+            raw.shutdown(socket.SHUT_WR)
+        return raw
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+        url = f"{scheme}://127.0.0.1:{listener.getsockname()[1]}/"
+        async with local_sender(ca_file=authority.file) as sender:
+            result, raw = await asyncio.gather(sender.send(to(url, body=bytes(60_000))), asyncio.to_thread(fail))
+            with raw:
+                assert (result != DELIVERED, sender.pool.open) == (True, set())
+                await until_async(lambda: raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == TCP_CLOSE)

@@ -5,6 +5,7 @@ import math
 import select
 import socket
 import ssl
+import struct
 import threading
 import time
 from asyncio.subprocess import PIPE
@@ -96,7 +97,7 @@ async def test_a_reset_after_the_handshake_does_not_hide_the_demand_for_a_client
 
     def refuse(listener: socket.socket) -> None:
         with tls.wrap_socket(listener.accept()[0], server_side=True, do_handshake_on_connect=False) as client:
-            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, connections._RESET_ON_CLOSE)
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             client.settimeout(0)
 

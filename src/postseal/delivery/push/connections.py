@@ -55,7 +55,6 @@ SILENT_FOR_S = 30.0
 """After a connect timeout, an address is tried last for this long. It is short, because the others may be worse."""
 PROXY_CHECK_TIMEOUT_S = 2.0
 
-_RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
 _REFUSALS = (b"HTTP/1.1 4", b"HTTP/1.1 5", b"HTTP/1.0 4", b"HTTP/1.0 5")
 _CLOSING_STATUSES = {400, 408, 503}  # A server or proxy may send these when it closes an idle connection.
 
@@ -127,6 +126,7 @@ class Connection(asyncio.Protocol):
                 reader.feed(self._early_refusal)
             self.close()
         else:
+            self._reset_on_close(is_on=True)  # The transport or its TLS layer may close the socket by itself.
             self.transport.write(request)
         try:
             response = await reader.head
@@ -157,10 +157,16 @@ class Connection(asyncio.Protocol):
     def _is_sending_after_success(self, reader: ResponseReader) -> bool:
         return self._reader is reader and reader.is_early_success
 
-    def _reset(self) -> None:
-        """Discard the unsent bytes. After a normal close, the kernel would send them, even after a later delivery."""
+    def _reset_on_close(self, *, is_on: bool) -> None:
+        """Choose whether a close discards unsent bytes.
+
+        After a normal close, the kernel keeps them for minutes, and may send them after a later delivery.
+        """
         with suppress(OSError, ValueError):  # The socket may be closed already.
-            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_on, 0))
+
+    def _reset(self) -> None:
+        self._reset_on_close(is_on=True)
         self.close()
 
     def close(self, error: Exception | None = None) -> None:
@@ -211,8 +217,11 @@ class Connection(asyncio.Protocol):
             reader.feed(data)
         except OSError as error:
             error.__traceback__ = error.__context__ = None  # Their frames have the reader and the data.
+            self._reset_on_close(is_on=reader.has_unsent)
             self.close(error)
         else:
+            if reader.is_early_success or (reader.head.done() and not reader.has_unsent):
+                self._reset_on_close(is_on=False)
             self._reuse_or_close(reader)
         if reader.extra_status:
             self._on_extra_response(reader.extra_status)
@@ -248,8 +257,8 @@ class Connection(asyncio.Protocol):
             self.close()
         elif not reader.is_complete:
             self._pool.drain(self)
-        # If the receiver responds without reading, requests would pile up in the write buffer.
-        elif reader.keep_alive and not self.transport.get_write_buffer_size():
+        # If the receiver refuses without reading, the request could still arrive after a later one.
+        elif reader.keep_alive and not reader.has_unsent:
             self._reader = None
             self._pool.release(self)
         else:

@@ -220,8 +220,8 @@ class Connection:
         """Abort the block after `timeout_s`. A socket timeout would restart with every byte.
 
         Parallel requests share the link. Whenever this request makes progress, the bytes of all requests postpone its
-        deadline, at MIN_BYTES_PER_S. They count for at most MAX_CREDIT_FACTOR times its own bytes, so a silent or
-        trickling request times out, however busy the others are.
+        deadline, at MIN_BYTES_PER_S. They count for at most MAX_CREDIT_FACTOR times its own bytes, so a request
+        below about 20 bytes per second, including TLS framing, times out however busy the others are.
         The yielded function reports bytes of the body. The kernel also shows uploads and incomplete TLS records.
         A suspension during the block sets `was_suspended`. The remaining time never exceeds `limit_s()`.
         """
