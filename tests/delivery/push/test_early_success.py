@@ -168,5 +168,30 @@ async def test_a_failed_push_leaves_no_unsent_bytes_in_the_kernel(authority: Aut
         async with local_sender(ca_file=authority.file) as sender:
             result, raw = await asyncio.gather(sender.send(to(url, body=bytes(60_000))), asyncio.to_thread(fail))
             with raw:
-                assert (result != DELIVERED, sender.pool.open) == (True, set())
+                assert (result != DELIVERED, sender.pool._idle) == (True, {})
                 await until_async(lambda: raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == TCP_CLOSE)
+
+
+@pytest.mark.parametrize("status", [202, 429])
+async def test_a_receiver_that_reads_on_keeps_its_connection_and_sees_no_reset(
+    authority: Authority, scheme: str, status: int, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.push.connections.DRAIN_TIMEOUT_S", 60)
+    async with responding_early(authority, scheme, response(status), IN_KERNEL) as (peer, sending, sender):
+        assert await asyncio.to_thread(count_received, peer, IN_KERNEL) == IN_KERNEL
+        await sending
+        await until_async(lambda: bool(sender.pool._idle))
+        sender.pool.close()
+        with socket.fromfd(peer.fileno(), socket.AF_INET, socket.SOCK_STREAM) as raw:
+            raw.settimeout(60)
+            assert await asyncio.to_thread(raw.recv, 1) == b""
+
+
+async def test_a_failure_after_an_early_success_resets_the_connection(authority: Authority, scheme: str):
+    async with responding_early(authority, scheme, ACCEPTED, 2 * IN_KERNEL) as (peer, sending, _):
+        with socket.fromfd(peer.fileno(), socket.AF_INET, socket.SOCK_STREAM) as raw, suppress(ConnectionError):
+            raw.settimeout(60)
+            # This is an invalid TLS record, and too much for a response.
+            await asyncio.to_thread(raw.sendall, bytes(100 if scheme == "https" else MAX_HEAD_BYTES + MAX_BODY_BYTES))
+        assert await sending != DELIVERED
+        await until_async(lambda: peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == TCP_CLOSE)

@@ -41,6 +41,7 @@ from postseal.logs import Throttle
 
 MAX_DRAINING = 64
 DRAIN_TIMEOUT_S = 1.0
+DRAIN_POLL_S = 0.05
 FIRST_POLL_S = 0.01
 LONGEST_POLL_S = 0.5
 """The kernel has no event for an empty send buffer, so a connection polls the buffer after an early success."""
@@ -173,6 +174,8 @@ class Connection(asyncio.Protocol):
         """Abort the connection and fail the request in progress."""
         if self._reader:
             self._reader.end(error)
+            if self._reader.send_error:
+                self._reset_on_close(is_on=True)
         self._reader = None
         if hasattr(self, "transport"):  # Connecting may have failed.
             self.transport.abort()
@@ -257,12 +260,24 @@ class Connection(asyncio.Protocol):
             self.close()
         elif not reader.is_complete:
             self._pool.drain(self)
-        # If the receiver refuses without reading, the request could still arrive after a later one.
-        elif reader.keep_alive and not reader.has_unsent:
+        elif not reader.keep_alive or self.transport.get_write_buffer_size():
+            self.close()
+        elif reader.has_unsent:  # An early refusal. The pool resets the connection unless the receiver reads on.
+            self._pool.drain(self)
+            self._reuse_when_sent(reader)
+        else:
             self._reader = None
             self._pool.release(self)
+
+    def _reuse_when_sent(self, reader: ResponseReader) -> None:
+        if self._reader is not reader:
+            return
+        reader.has_unsent = self._count_unsent() > 0
+        if reader.has_unsent:
+            asyncio.get_running_loop().call_later(DRAIN_POLL_S, self._reuse_when_sent, reader)
         else:
-            self.close()
+            self._reset_on_close(is_on=False)
+            self._reuse_or_close(reader)
 
 
 class Pool:
