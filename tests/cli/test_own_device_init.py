@@ -56,7 +56,7 @@ def test_an_init_does_not_replace_a_device_that_another_init_has_just_enrolled(
     ran = device("init", tenant, "d2", "--url", service.url, "--code", invitation_code(operator, tenant, "d2"))
     assert f"another process has enrolled this home as d1 of {tenant}" in ran.why
     code = invitation_code(operator, tenant, "d1", "--add-key")
-    assert device("init", tenant, "d1", "--url", service.url, "--code", code).text.startswith("d1 of ")
+    assert device("init", tenant, "d1", "--url", f"{service.url}/", "--code", code).text.startswith("d1 of ")
 
 
 def test_an_init_does_not_switch_to_the_keyring_after_another_init_has_stored_a_key_file(

@@ -360,9 +360,9 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
 
     def may_replace(found: Identity) -> bool:
         """Whether the confirmation above covers this device. Another `init` may have changed the home since."""
-        names = {name: getattr(found, name) for name in target}
-        is_unchanged = old is not None and names == {name: getattr(old, name) for name in target}
-        return args.yes or is_fleet_code or is_unchanged or names == target
+        covered = [(target["url"].rstrip("/"), target["tenant"], target["device"])]
+        covered += [(old.url.rstrip("/"), old.tenant, old.device)] if old else []
+        return args.yes or is_fleet_code or (found.url.rstrip("/"), found.tenant, found.device) in covered
 
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, may_replace=may_replace, **target)
@@ -376,6 +376,8 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         if (new := _find_identity(home)) and old:
             # If a fleet code has given a new key, a restore had lost the device, so the service also lacks its events.
             is_repeat = new.keyid == old.keyid and not args.restored
+        if args.keyring and not (is_enrolled or exists(home.keyring)):
+            say("the private key is in a file, because another `init` has failed and removed the keyring setting")
         if new and exists(home.keyring) and not is_repeat:
             say(f"the private key is in the system's keyring ({KeyStore(home).name_backend(new.keyid)})")
     if is_renamed:
