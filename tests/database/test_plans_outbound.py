@@ -135,6 +135,8 @@ def planned(access: Access, statement: str, settings: LiteralString = SET_BOUNDS
 
 
 QUEUE = ("queue_pkey", {"tenant", "stream", "sequence"})
+DEVICE = ("devices_pkey", {"tenant", "device"})
+SIGNING_KEY = ("signing_keys_pkey", {"tenant", "keyid"})
 HEAD = ("queue_pkey", {"tenant", "stream"})
 REPLACED = ("deliveries_by_replace_key", {"tenant", "stream", "replace_key", "sequence"})
 DELIVERY = ("deliveries_pkey", {"tenant", "stream", "sequence"})
@@ -268,14 +270,14 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     (
         "show",
         SHOW,
-        [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT, HEAD, PAYLOAD, HOLD, ("devices_pkey", {"tenant", "device"})],
+        [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT, HEAD, PAYLOAD, HOLD, DEVICE, SIGNING_KEY],
     ),
     ("replace", EXPIRE_REPLACED, [REPLACED, QUEUE, QUEUE]),
     ("replaceable", FIND_REPLACEABLE, [(REPLACED[0], REPLACED[1] - {"sequence"}), QUEUE]),
     (
         "read commands",
         commands.READ,
-        [ID, DESTINATION, QUEUE, SETTLEMENT, REPLACED, ("devices_pkey", {"tenant", "device"})],
+        [ID, DESTINATION, QUEUE, SETTLEMENT, REPLACED, DEVICE],
     ),
     ("addressee", FIND_ADDRESSEE, [ID, DESTINATION]),
     (
