@@ -43,7 +43,8 @@ def test_local_and_remote_commands_agree(
             assert [run(*enqueue).document["new"] for _ in range(2)] == [True, False]
             send = ("broadcast", "send", "acme", "apollo", "proposal-decision", json.dumps(decision()), "--json")
             assert "either" in run(*send).err
-            assert run(*send, "--all").document["devices"] == 0
+            to_all = run(*send, "--all")
+            assert (to_all.code, json.loads(to_all.out)["devices"], "reaches no device" in to_all.err) == (0, 0, True)
             sent = run(*send, "--device", "nobody")
             assert "unknown, are retired or have no pull destination, such as nobody" in sent.err
             shown = run("broadcast", "show", "acme", "apollo", json.loads(sent.out)["broadcast"]).text
