@@ -18,7 +18,7 @@ from postseal.errors import AdminError, Reason, Refused
 from postseal.registry import devices
 from postseal.registry.fields import DeviceFilter, DeviceId, Keyid, Limit, Request, Result, doc, milliseconds
 from postseal.registry.operation import DEFAULT_LIMIT, Document, Operator, Table, View, operation
-from postseal.registry.retention import is_on_hold
+from postseal.registry.retention import LOCK_TENANT, is_on_hold
 from postseal.rules import keys as rules
 from postseal.rules.keys import MAX_KEYS, Blocker, BlockerKind, KeyState, Use
 from postseal.rules.stream import StreamKey
@@ -420,7 +420,7 @@ async def revoke_key(operator: Operator, request: KeyName) -> None:
 async def remove_key(operator: Operator, request: KeyName) -> None:
     """Remove a key that is no longer needed. Its envelopes become `key_unknown`. The public key stays stored."""
     # `place_hold` waits for this lock, so no hold can begin between the check and the commit.
-    await operator.execute("SELECT FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE")
+    await operator.execute(LOCK_TENANT)
     key = await _lock_key(operator, request.keyid)
     # Otherwise the outcome would reveal whether the tenant has a legal hold.
     if not await operator.covers_tenant() and (await _read_uses(operator, [key]))[key.keyid]:
