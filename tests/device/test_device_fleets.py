@@ -588,7 +588,9 @@ def test_a_recovery_cannot_be_forged_altered_or_replayed(plane: Plane, device: D
         assert post(plane, RECOVERY, wrong) == REFUSED
     assert [post(plane, RECOVERY, each) for each in (genuine, genuine, request(own))] == ["", "", REFUSED]
     expire(plane)
-    assert (post(plane, RECOVERY, genuine), recoveries(plane)) == ("conflict", 1)
+    with closing(HttpClient(Session(plane.url))) as http:
+        assert (http.post(RECOVERY, genuine).read(dict)["expired"], recoveries(plane)) == (True, 1)
+    assert plane.query("SELECT 1 FROM credentials WHERE tenant = %s AND expires_at > now()") == []
 
 
 def test_a_boot_command_succeeds_while_a_gateway_strips_the_credential(

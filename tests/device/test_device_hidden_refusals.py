@@ -30,15 +30,19 @@ CREDENTIALS = "SELECT credential, credential_before, credential_next, credential
 
 @contextmanager
 def gateway(
-    plane: Plane, device: Device | None, own_status: Callable[[bytes], int | None] = lambda _: None
+    plane: Plane,
+    device: Device | None,
+    own_status: Callable[[bytes], int | None] = lambda _: None,
+    error_status: int | None = None,
 ) -> Generator[str]:
-    """`own_status` selects the requests that the gateway refuses itself."""
+    """`own_status` selects the requests that the gateway refuses itself. `error_status` replaces the service's."""
 
     def respond(request: bytes) -> bytes:
         if status := own_status(request):
             return answer(f"{status} X", b"<html>")
         response = forward(plane.url, request)
-        return response if response[9:12] == b"200" else answer(f"{response[9:12].decode()} X", b"<html>")
+        status = int(response[9:12])
+        return response if status == 200 else answer(f"{error_status or status} X", b"<html>")
 
     with listening(between(plane.url, respond)) as port:
         url = f"http://127.0.0.1:{port}"
@@ -365,13 +369,16 @@ def test_a_passing_login_portal_does_not_delay_the_recovery(plane: Plane, device
         assert device.sync(retry_for_s=0).acknowledged == 1
 
 
-def test_a_recovery_replaces_a_credential_that_expired_before_the_device_saw_it(plane: Plane, device: Device):
-    """The response to an earlier recovery was lost, and the device asked for the same credential forever."""
-    device._store.write("UPDATE device SET credential_next = credential")
+@pytest.mark.parametrize("error_status", [None, 403, 500])
+def test_a_recovery_replaces_a_credential_that_expired_before_the_device_saw_it(
+    plane: Plane, device: Device, error_status: int | None
+):
+    """The response to an earlier renewal was lost, and the device asked for the same credential forever."""
+    device._store.write("UPDATE device SET credential_next = credential, credential_expires_ms = 1")
     plane.query(EXPIRE)
     use_unknown_credential(device)
     send(device, 1)
-    with gateway(plane, device):
+    with gateway(plane, device, error_status=error_status):
         assert device.sync(retry_for_s=0).acknowledged == 1
 
 

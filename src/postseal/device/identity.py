@@ -359,22 +359,23 @@ class StoredSession(Session):
                 if is_last:
                     raise
                 continue
-            if response.problem is None and not is_confirmed:
+            is_refused = response.problem is not None and not response.problem.retryable
+            if response.reason == Reason.CONFLICT or (not is_refused and response.read(_RenewedCredential).expired):
+                _discard_credential(self._store, token)  # Its response was lost, and it has expired or was revoked.
+                continue
+            if is_refused or not is_confirmed:
                 break
-            if response.problem is None or response.problem.retryable:
-                _adopt_credential(self._store, token, response, identity.contact_ms)
-                for condition in self._home.conditions.current():  # The refused process may never run again.
-                    if condition.code == "credential_refused":
-                        self._home.conditions.clear(condition.subject, "the device has a new credential")
-                return True
-            if response.reason != Reason.CONFLICT:
-                break
-            _discard_credential(self._store, token)  # A renewal's response was lost, and its credential expired too.
+            _adopt_credential(self._store, token, response, identity.contact_ms)
+            for condition in self._home.conditions.current():  # The refused process may never run again.
+                if condition.code == "credential_refused":
+                    self._home.conditions.clear(condition.subject, "the device has a new credential")
+            return True
         return False
 
 
 class _RenewedCredential(msgspec.Struct, frozen=True, rename="camel"):
     expires_at_ms: int
+    expired: bool = False
 
 
 def _next_credential(store: Store) -> PlainCredential:

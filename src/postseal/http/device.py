@@ -111,6 +111,13 @@ class RenewedCredential(Struct, frozen=True, rename="camel"):
     expires_at_ms: int
 
 
+class RecoveredCredential(Struct, frozen=True, rename="camel"):
+    """If `expired` is true, an earlier request stored this credential and it has expired since: generate another."""
+
+    expires_at_ms: int
+    expired: bool
+
+
 class SigningKey(Struct, frozen=True):
     """A public key as a JWK (RFC 8037). `kid` matches the `keyid` of the envelopes that it signed."""
 
@@ -180,7 +187,7 @@ class DeviceEndpoints:
                 "POST",
                 "/v1/device/recovery",
                 self.recover_credential,
-                responses={200: (Content(JSON, RenewedCredential),)},
+                responses={200: (Content(JSON, RecoveredCredential),)},
                 accepts=(Content(JSON, CredentialRecovery),),
                 reasons=(Reason.PEER_RATE_LIMITED, Reason.ENROLMENT_REFUSED, Reason.CONFLICT),
             ),
@@ -295,7 +302,7 @@ class DeviceEndpoints:
             self._service.admin, tenant=body.tenant, device=body.device, public_key=public_key, proof=proof, code=code
         )
         await self._service.authenticator.charge(request.peer, proven=f"{body.tenant}/{keyid}" if keyid else "")
-        expires_at = await enrolment.recover_credential(
+        expires_at, is_expired = await enrolment.recover_credential(
             self._service.admin,
             tenant=body.tenant,
             device=body.device,
@@ -304,7 +311,7 @@ class DeviceEndpoints:
             secret_hash=secret_hash,
             lifetime_s=self._service.settings.credential_lifetime_s,
         )
-        return json_response(RenewedCredential(milliseconds(expires_at)))
+        return json_response(RecoveredCredential(milliseconds(expires_at), is_expired))
 
     async def list_kinds(self, request: ApiRequest[Nothing, Nothing]) -> KnownKinds:
         """List the known kinds, so that a device can tell when to resend an event after `kind_unknown`."""

@@ -379,6 +379,10 @@ WHERE (c.expires_at <= clock_timestamp() OR (SELECT max(timeline) FROM own) < (S
   AND %(keyid)s = (SELECT keyid FROM keys WHERE tenant = %(tenant)s AND device = %(device)s
                    ORDER BY generation DESC LIMIT 1)
 """
+FIND_REPEATED: LiteralString = """
+SELECT expires_at, expires_at <= clock_timestamp() FROM credentials
+WHERE credential_id = %s AND tenant = %s AND device = %s AND revoked_at IS NULL
+"""
 FIND_KEYS: LiteralString = """
 SELECT name, (SELECT device FROM keys WHERE tenant = split_part(name, '/', 1) AND keyid = split_part(name, '/', 2)),
        (SELECT true FROM fences WHERE tenant = split_part(name, '/', 1) AND state <> 'deleted')
@@ -407,8 +411,11 @@ async def recover_credential(
     new_id: UUID,
     secret_hash: bytes,
     lifetime_s: int,
-) -> datetime:
-    """Replace a device's expired or lost credential, and return the new expiry. `keyid` is from `find_proven_key`.
+) -> tuple[datetime, bool]:
+    """Replace a device's expired or lost credential. `keyid` is from `find_proven_key`.
+
+    Returns the expiry of `new_id`, and whether it has passed, which is possible only for a repeat. Such a repeat is not
+    refused, because a gateway could hide the refusal, and the device would then never ask for another id.
 
     A replayed request reveals no secret. It changes nothing as long as the row of `new_id` exists (see
     `credentials.MAX_EXPIRED`). Raises Refused `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
@@ -416,19 +423,19 @@ async def recover_credential(
     # This check comes first, so that an attacker can neither lock the device nor use the tenant's connections.
     keyid = keyid or _refuse()
 
-    async def work(connection: Connection) -> datetime:
+    async def work(connection: Connection) -> tuple[datetime, bool]:
         if not await _lock_if_active(connection, tenant, device):
             _refuse()
         await _require_active_key(connection, tenant, device, keyid)
-        if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
-            return expires_at
+        if repeated := await (await connection.execute(FIND_REPEATED, (new_id, tenant, device))).fetchone():
+            return repeated
         cursor = await connection.execute(FIND_RECOVERABLE, {"tenant": tenant, "device": device, "keyid": keyid})
         expired_id, account, projects = await cursor.fetchone() or _refuse()
         caller = Caller(tenant, account, device, Role.DEVICE, str(new_id), frozenset(projects))
         expires_at = await credentials.insert(connection, caller, secret_hash, lifetime_s, renewed_from=expired_id)
         detail = {"credentialId": str(new_id), "renewedFrom": str(expired_id), "keyid": keyid}
         await _audit(connection, caller, "device.recover-credential", **detail)
-        return expires_at
+        return expires_at, False
 
     return await database.transact(work, tenant=tenant)
 
