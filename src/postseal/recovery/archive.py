@@ -18,7 +18,6 @@ import re
 import secrets
 import shutil
 import time
-from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -398,7 +397,7 @@ async def archive(
         expected = [only, *sorted(archived - fenced)]
     await _require_earlier_parts(storage, expected)
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
-    failures = Counter[int]()  # of the storage, by the number of parts written before
+    failures, parts_at_failure = 0, 0  # The storage's failures since it last stored a part.
     for tenant in sorted(set(tenants) - fenced):
         try:
             async with open_cell(access, tenant) as cell:
@@ -414,8 +413,9 @@ async def archive(
             totals.failed.append(f"{tenant} ({error})")
         except StorageError as error:  # A slow link may stop only the tenants that have large files.
             totals.failed.append(f"{tenant} ({error})")
-            failures[totals.parts] += 1
-            if failures[totals.parts] >= MAX_FAILED_TENANTS:
+            failures = failures + 1 if totals.parts == parts_at_failure else 1
+            parts_at_failure = totals.parts
+            if failures >= MAX_FAILED_TENANTS:
                 totals.failed.append("all later tenants (not tried: use --tenant to archive one of them)")
                 break
         except OSError as error:
