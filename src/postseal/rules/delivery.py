@@ -61,7 +61,7 @@ ADVICE: Final[dict[str, str]] = {
     Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination or webhook",
     Code.ANSWER_INVALID: (
         "the connection closed without a complete response, or the response is malformed: "
-        "check the URL and the receiver's log"
+        "check the URL and the receiver's log, then any proxy's"
     ),
     Code.ANSWER_TOO_LARGE: "the response is too large: check that the URL is the receiver's",
     Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
@@ -80,7 +80,7 @@ ADVICE_BY_STATUS: Final = {
     403: "the receiver denied access: check its secret, its clock and its firewall",
     404: "the receiver does not know this path: check the URL",
     405: "the receiver does not accept POST at this path: check the URL",
-    413: "the request is too large for the receiver: raise its limit",
+    413: "the request is too large for the receiver or a proxy: raise its limit",
     500: "the receiver or a proxy has failed: see the receiver's log, then the proxy's",
     502: "a proxy got no valid response from the receiver: check that the receiver is running",
     503: "the receiver is overloaded or down: see its own log",

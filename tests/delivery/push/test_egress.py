@@ -117,7 +117,7 @@ async def test_a_fault_of_an_inspecting_squid_costs_no_attempt(authority: Author
     assert ("server's proxy" in str(destinations._advise(result, "https://a.example/", is_local=False))) == bool(advice)
 
 
-@pytest.mark.parametrize("url", ["https://a.example/", "http://a.example/", "https://127.0.0.1/"])
+@pytest.mark.parametrize("url", ["https://a.example/", "http://a.example/", "https://127.0.0.1/", "http://127.0.0.1/"])
 async def test_tinyproxys_failure_to_connect_to_a_name_costs_no_attempt(url: str):
     """Tinyproxy sends the same response after a failed lookup and after a refused connection."""
     async with receiving(response(500, "Server: tinyproxy/1.11.1")) as proxy:

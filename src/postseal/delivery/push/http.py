@@ -453,7 +453,10 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
                 _log.warning("look_ups_delayed", tenant=tenant, advice=advice)
             return AttemptResult(Code.DNS_FAILED, ours=not sent)
         case tls.HandshakesBusy():
-            advice = "Costly TLS handshakes or a limit on threads delay this one. Test receivers that show tls_failed."
+            advice = (
+                "Costly TLS handshakes, a limit on threads or a busy processor delayed this handshake. "
+                "Check this machine's load, and test receivers that show tls_failed."
+            )
             return AttemptResult(Code.SENDER_FAILED, ours=not sent, advice=advice)
         case TimeoutError():
             return AttemptResult(Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT)

@@ -121,15 +121,15 @@ def check_proxy_response(response: Response, origin: Origin) -> None:
         raise fault
     if status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers:
         raise ProxyFailed(_FAILING.format(status))
-    if is_tinyproxy and status == HTTPStatus.INTERNAL_SERVER_ERROR and origin.address is None:
-        # A failed lookup gets the same response as a refused connection.
+    has_no_connection = is_tinyproxy and status == HTTPStatus.INTERNAL_SERVER_ERROR
+    if has_no_connection and origin.address is None:  # A failed lookup gets the same response as a refused connection.
         raise ProxyFailed("The proxy cannot resolve or reach the receiver. Check the proxy's log and the receiver.")
     if is_tinyproxy and status == HTTPStatus.BAD_GATEWAY:  # It uses other statuses for a receiver's failures.
         raise ProxyFailed("The proxy cannot reach its upstream proxy. Check the proxy's log and its Upstream setting.")
     names_receiver = _CONNECT_ERROR.match(error) or _TRANSFER_ERROR.match(error)
     if is_connect and not (names_receiver if error else status in UNREACHABLE_STATUSES):
         raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). Check the proxy's log.")
-    failure = ReceiverUnreachable if is_connect or _CONNECT_ERROR.match(error) else ReceiverSilent
+    failure = ReceiverUnreachable if is_connect or has_no_connection or _CONNECT_ERROR.match(error) else ReceiverSilent
     if not is_marked and status in UNREACHABLE_STATUSES:
         failure = UnexplainedFailure
     raise failure(f"The proxy gets no response from the receiver (status {status}). Check the URL and the receiver.")
