@@ -408,6 +408,19 @@ async def test_fingerprints_move_with_their_tenant(history: History, shared_acce
     assert not await history.violations()
 
 
+async def test_a_tenant_that_leaves_during_a_verification_is_no_violation(history: History) -> None:
+    history.execute(SWEEP)
+    await history.archive()
+
+    def leave(*_: object) -> None:
+        history.execute("DELETE FROM fingerprints; DELETE FROM archive_parts")
+
+    await archive.verify_parts(
+        history.access.owner, await history.open(), report := Report(datetime.now(UTC), 0), leave
+    )
+    assert not report.violations
+
+
 @dataclass
 class S3:
     """A bucket. `refuse` can answer a request before it takes effect, and `fault` afterwards."""

@@ -637,10 +637,14 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
             try:
                 async with storage.open(tenant, part, files) as folder:
                     await _verify_part(connection, folder, sha256)
+                continue
             except (ArchiveError, ObjectRefused) as error:
-                report.add(Violation(Invariant.ARCHIVE_BROKEN, tenant, detail=str(error)))
+                detail = str(error)
             except OSError as error:
                 detail = f"The part {part} cannot be read: {error.strerror or error}."
+            # The tenant may have been moved or deleted since the list was read.
+            recorded = "SELECT FROM postseal.archive_parts WHERE tenant = %s AND part = %s"
+            if (await connection.execute(recorded, [tenant, part])).rowcount:
                 report.add(Violation(Invariant.ARCHIVE_BROKEN, tenant, detail=detail))
         # Another cell may use the same storage for its tenants.
         active = "SELECT tenant FROM postseal.tenants EXCEPT SELECT tenant FROM postseal.fences ORDER BY 1"
