@@ -251,7 +251,7 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     if request.adds_key:
         operator.warnings.add(
             "this invitation does not revoke the old keys and credentials. If the device's projects change,"
-            f" they expire after {operator.settings.rotation_overlap_hours:g} hours."
+            f" the old keys and credentials expire after {operator.settings.rotation_overlap_hours:g} hours."
             " If you replace the hardware, first run `postseal key revoke` and `postseal credential revoke`,"
             " so that the old hardware cannot take commands"
         )
