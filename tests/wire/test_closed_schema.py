@@ -94,6 +94,11 @@ OPEN: list[tuple[object, str, str]] = [
     (COUNT | {"maximum": 9.5}, "/maximum", "integer"),
     (COUNT | {"maximum": True}, "/maximum", "integer"),
     (COUNT | {"maximum": None}, "/maximum", "integer"),
+    # bounds that no value satisfies
+    (COUNT | {"minimum": 10}, "/minimum", "above maximum"),
+    ({"type": "number", "minimum": 0.5, "maximum": 0.25}, "/minimum", "above maximum"),
+    (TEXT | {"minLength": 9}, "/minLength", "above maxLength"),
+    ({"type": "array", "minItems": 1, "maxItems": 0, "items": COUNT}, "/minItems", "above maxItems"),
     # values
     ({"const": None}, "/const", "strings"),
     ({"const": 1.5}, "/const", "strings"),
@@ -261,6 +266,7 @@ CLOSED: list[tuple[object, list[object], list[object]]] = [
     ({"type": "string", "pattern": UUID_PATTERN}, [UUID_TEXT], [UUID_TEXT.upper(), UUID_TEXT + "\n"]),
     (COUNT, [0, 9], [-1, 10, 2**53, 2**64, 10**30, "1", True, None]),
     ({"type": "integer", "minimum": -(2**53) + 1, "maximum": 2**53 - 1}, [-(2**53) + 1, 2**53 - 1], [-(2**53), 2**53]),
+    (COUNT | {"minimum": 9}, [9], [8, 10]),
     ({"type": "boolean"}, [True, False], [0, 1, "true", None]),
     ({"const": 1}, [1], [True, 2, "1"]),
     ({"enum": ["a", 1, True]}, ["a", 1, True], [False, 0, "b"]),

@@ -229,6 +229,9 @@ def _check_subschema(schema: Any, path: _Pointer, max_pattern_chars: int) -> Non
         raise SchemaError((*path, floats[0]), "must be an integer")  # JSON Schema counts 1.0 as one.
     if floats := [index for index, value in enumerate(schema.get("enum", [])) if isinstance(value, float)]:
         raise SchemaError((*path, "enum", floats[0]), "must be an integer")
+    for lower, upper in (("minimum", "maximum"), ("minLength", "maxLength"), ("minItems", "maxItems")):
+        if schema.get(lower, -math.inf) > schema.get(upper, math.inf):
+            raise SchemaError((*path, lower), f"is above {upper}, so no value is valid: change one of the bounds")
     if not set(schema.get("required", [])) <= set(schema.get("properties", {})):
         raise SchemaError((*path, "required"), "names a member that properties does not define")
     if not _PORTABLE_PATTERN.match(schema.get("pattern", "")):
