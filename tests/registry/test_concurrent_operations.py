@@ -1,11 +1,14 @@
 """Operations that check first and change later, while another operation runs in between."""
 
 import asyncio
+from typing import Any
 
 import pytest
 
 from fleet import as_owner, enrol, issue
 from postseal.database.access import Access
+from postseal.errors import Reason, Refused
+from postseal.feed import subscriptions
 from postseal.feed.subscriptions import NewSubscription, Seek, create_subscription, seek_subscription
 from postseal.registry import credentials, keys
 from postseal.registry.operation import Operator
@@ -56,3 +59,31 @@ async def test_a_seek_audits_the_position_that_it_replaces(operator: Operator, a
         await seeking
         query = "SELECT detail -> 'before' FROM audit_events WHERE action = 'subscription.seek'"
         assert owner.execute(query).fetchall() == [([7],)]
+
+
+@pytest.mark.parametrize("is_endless", [False, True])
+async def test_a_subscription_that_is_deleted_during_its_creation_is_created_again(
+    operator: Operator, access: Access, monkeypatch: pytest.MonkeyPatch, is_endless: bool
+) -> None:
+    """Regression: the insert found the name taken, and the creation then failed with `not_found`."""
+    enrol(access, "d1")
+    request, execute = NewSubscription(project="apollo", subscription="billing"), subscriptions.execute_indexed
+    await create_subscription(operator, request)
+
+    async def delete_meanwhile(*arguments: Any) -> Any:
+        with as_owner(access) as owner:
+            owner.execute("DELETE FROM subscriptions")
+            cursor = await execute(*arguments)
+            if is_endless:
+                owner.execute("INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1)")
+        return cursor
+
+    monkeypatch.setattr(subscriptions, "execute_indexed", delete_meanwhile)
+    if is_endless:
+        with pytest.raises(Refused, match="try again") as refused:
+            await create_subscription(operator, request)
+        assert refused.value.reason is Reason.CONFLICT
+    else:
+        assert (await create_subscription(operator, request)).positions == [0]
+        with as_owner(access) as owner:
+            assert owner.execute("SELECT FROM audit_events WHERE action = 'subscription.create'").rowcount == 2

@@ -23,6 +23,7 @@ MAX_SUBSCRIPTIONS = 100
 """Per project, and approximate. An exact limit needs the feed's lock, for which ingest would wait."""
 MAX_TENANT_SUBSCRIPTIONS = 2_000
 """Also approximate. The pusher and the sweep scan the webhooks and cursors of all tenants together."""
+MAX_CREATE_ATTEMPTS: Final = 3
 ADMIN_PATH: Final = "/v1/admin/projects/{project}/subscriptions"
 
 
@@ -94,13 +95,16 @@ CROSS JOIN LATERAL (
 NAMED: LiteralString = " WHERE (s.tenant, s.project, s.subscription) = (%(tenant)s, %(project)s, %(subscription)s)"
 
 
+async def _find(connection: Connection, feed: FeedKey, name: str) -> Subscription | None:
+    cursor = await execute_indexed(connection, DESCRIBE + NAMED, feed._asdict() | {"subscription": name})
+    return next(iter(await decode_rows(cursor, Subscription)), None)
+
+
 async def describe(connection: Connection, feed: FeedKey, name: str) -> Subscription:
     """Return a subscription with its lag."""
-    cursor = await execute_indexed(connection, DESCRIBE + NAMED, feed._asdict() | {"subscription": name})
-    found = await decode_rows(cursor, Subscription)
-    if not found:
-        raise _not_found(name)
-    return found[0]
+    if found := await _find(connection, feed, name):
+        return found
+    raise _not_found(name)
 
 
 INSERT: LiteralString = """
@@ -123,29 +127,42 @@ SET position = %(position)s, reader = CASE WHEN reader IS NOT NULL THEN gen_rand
 """
 
 
+async def _create(
+    connection: Connection, feed: FeedKey, name: str, settings: SubscriptionSettings, account: str
+) -> bool:
+    """Return False if the name is taken."""
+    parameters = structs.asdict(settings) | feed._asdict() | {"subscription": name}
+    if not (await connection.execute(INSERT, parameters)).rowcount:
+        return False
+    existing = await connection.execute("SELECT FROM subscriptions WHERE tenant = %s AND project = %s", feed)
+    if existing.rowcount > MAX_SUBSCRIPTIONS:
+        raise Refused(Reason.CONFLICT, f"a project has at most {MAX_SUBSCRIPTIONS} subscriptions: delete one")
+    existing = await connection.execute("SELECT FROM subscriptions WHERE tenant = %s", [feed.tenant])
+    if existing.rowcount > MAX_TENANT_SUBSCRIPTIONS:
+        raise Refused(Reason.CONFLICT, f"a tenant has at most {MAX_TENANT_SUBSCRIPTIONS} subscriptions: delete one")
+    detail = {"subscription": name, "position": await _move(connection, feed, name, settings.start)}
+    await record_event(
+        connection,
+        tenant=feed.tenant,
+        project=feed.project,
+        account=account,
+        action="subscription.create",
+        detail=detail,
+    )
+    return True
+
+
 async def ensure(
     connection: Connection, feed: FeedKey, name: str, settings: SubscriptionSettings, *, account: str
 ) -> tuple[Subscription, bool]:
     """Create a subscription unless it exists with the same settings. Also returns whether it is new."""
-    parameters = structs.asdict(settings) | feed._asdict() | {"subscription": name}
-    is_new = bool((await connection.execute(INSERT, parameters)).rowcount)
-    if is_new:
-        existing = await connection.execute("SELECT FROM subscriptions WHERE tenant = %s AND project = %s", feed)
-        if existing.rowcount > MAX_SUBSCRIPTIONS:
-            raise Refused(Reason.CONFLICT, f"a project has at most {MAX_SUBSCRIPTIONS} subscriptions: delete one")
-        existing = await connection.execute("SELECT FROM subscriptions WHERE tenant = %s", [feed.tenant])
-        if existing.rowcount > MAX_TENANT_SUBSCRIPTIONS:
-            raise Refused(Reason.CONFLICT, f"a tenant has at most {MAX_TENANT_SUBSCRIPTIONS} subscriptions: delete one")
-        detail = {"subscription": name, "position": await _move(connection, feed, name, settings.start)}
-        await record_event(
-            connection,
-            tenant=feed.tenant,
-            project=feed.project,
-            account=account,
-            action="subscription.create",
-            detail=detail,
-        )
-    found = await describe(connection, feed, name)
+    # The ingest role may not lock an existing subscription, so another caller can delete it between the two steps.
+    for _ in range(MAX_CREATE_ATTEMPTS):
+        is_new = await _create(connection, feed, name, settings, account)
+        if found := await _find(connection, feed, name):
+            break
+    else:
+        raise Refused(Reason.CONFLICT, f"other callers keep creating and deleting subscription {name!r}: try again")
     if (found.partitions, found.device, found.kind) != (settings.partitions, settings.device, settings.kind):
         device, kind = (repr(each) if each else "any" for each in (found.device, found.kind))
         problem = (
