@@ -5,13 +5,16 @@ import json
 import os
 import pwd
 import stat
+import subprocess
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
+from running import DEADLINE_S, POSTSEAL
 
 from fleet import Device, as_owner, enrol, issue
 from postseal.cli.output import one_line_errors
@@ -19,6 +22,7 @@ from postseal.database.access import Access
 from postseal.database.data_dir import open_home
 from postseal.database.migrate import migrations
 from postseal.errors import Unavailable
+from postseal.registry import enrolment
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -153,6 +157,38 @@ def test_failed_enrolment_removes_the_key_file(on_database: Cli, access: Access,
     assert unasked.code == 2
     assert "Add --generate" in unasked.err
     assert not file.exists()
+
+
+@pytest.mark.parametrize("options", [[], ["--add-key"]], ids=["new", "again"])
+@pytest.mark.parametrize("is_same_file", [False, True])
+def test_the_loser_of_two_concurrent_enrolments_learns_why(
+    on_database: Cli,
+    access: Access,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    options: list[str],
+    is_same_file: bool,
+) -> None:
+    """Regression: the command told the operator to ask for a new code, although it takes no code."""
+    enrol(access, "d1" if options else "d0")
+    words = ["device", "enroll", "acme", "d1", "--project", "apollo", "--generate", *options, "--key-out"]
+    first = tmp_path / "first.pem"
+    second = first if is_same_file else tmp_path / "second.pem"
+    others: list[subprocess.CompletedProcess[str]] = []
+
+    async def after_another(*arguments: Any, **values: Any) -> enrolment.Enrolled:
+        run = partial(subprocess.run, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+        others.append(await asyncio.to_thread(run, [POSTSEAL, *words, second]))
+        return await enrolment.enrol(*arguments, **values)
+
+    monkeypatch.setattr("postseal.cli.device.enrol", after_another)
+    ran = on_database(*words, first)
+    if is_same_file:
+        assert (ran.code, others[0].stderr) == (0, f"postseal: {first} already exists. Choose another file.\n")
+    else:
+        assert "another command has just enrolled" in ran.why
+        assert (others[0].returncode, first.exists()) == (0, False)
+    assert second.exists()
 
 
 def test_credential_is_shown_once_and_revoked_by_id(on_database: Cli, access: Access) -> None:

@@ -58,16 +58,25 @@ def enroll(
             keyid = ed25519.thumbprint(public_key)
             proof = sign_proof(seed, code=invitation.code, device=device, keyid=keyid, tenant=tenant)
             warnings.update(operator.warnings)
-            return await enrol(
-                database,
-                tenant=tenant,
-                code=invitation.code,
-                public_key=public_key,
-                proof=proof,
-                credential_lifetime_s=session.settings.credential_lifetime_s,
-                max_pending=session.settings.max_pending,
-                overlap_s=session.settings.rotation_overlap_s,
-            )
+            try:
+                return await enrol(
+                    database,
+                    tenant=tenant,
+                    code=invitation.code,
+                    public_key=public_key,
+                    proof=proof,
+                    credential_lifetime_s=session.settings.credential_lifetime_s,
+                    max_pending=session.settings.max_pending,
+                    overlap_s=session.settings.rotation_overlap_s,
+                )
+            except Refused as error:
+                if error.reason is not Reason.ENROLMENT_REFUSED:
+                    raise
+                # That refusal is written for a device. It hides the cause, and advises a new code.
+                cause = "another command has just enrolled or retired it, or withdrawn its invitation"
+                cause += ". It may also have too many keys" if add_key else ""
+                check = f"Check `postseal device show {tenant} {device}`"
+                raise AdminError(Reason.CONFLICT, f"device {device!r} did not get this key: {cause}. {check}") from None
 
     with explaining_interruption(lambda: say(advice) if advice else None):
         enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
