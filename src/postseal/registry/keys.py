@@ -18,7 +18,8 @@ from postseal.errors import AdminError, Reason, Refused
 from postseal.registry import devices
 from postseal.registry.fields import DeviceFilter, DeviceId, Keyid, Limit, Request, Result, doc, milliseconds
 from postseal.registry.operation import DEFAULT_LIMIT, Document, Operator, Table, View, operation
-from postseal.registry.retention import LOCK_TENANT, is_on_hold
+from postseal.registry.retention import is_on_hold
+from postseal.registry.tenants import LOCK_TENANT
 from postseal.rules import keys as rules
 from postseal.rules.keys import MAX_KEYS, Blocker, BlockerKind, KeyState, Use
 from postseal.rules.stream import StreamKey

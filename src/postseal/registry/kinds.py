@@ -33,6 +33,7 @@ from postseal.registry.kind_schemas import (
     parse_schema,
 )
 from postseal.registry.operation import Operator, operation
+from postseal.registry.tenants import LOCK_TENANT
 from postseal.wire.payload import BUILT_IN_KINDS, CUSTOM_KIND, Kind
 
 CACHE_TTL_S: Final = 2.0
@@ -160,7 +161,7 @@ RETURNING kind, account, changed_at
 async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
     """Add a kind, or replace its schema. Every process applies it within 5 seconds."""
     # The lock makes the count and the total size exact, and lets a tenant check only one schema at a time.
-    await operator.execute("SELECT FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE")
+    await operator.execute(LOCK_TENANT)
     text = json.dumps(request.schema, ensure_ascii=False, separators=(",", ":"))
     try:
         name = check_tenant_schema(text.encode())

@@ -14,6 +14,7 @@ from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
 from postseal.registry.fields import AuditReason, Id, ProjectFilter, Request, Result, doc
 from postseal.registry.operation import Document, Operator, Table, View, operation
+from postseal.registry.tenants import LOCK_TENANT
 from postseal.settings import MAX_RETENTION_DAYS
 
 MAX_HOLDS: Final = 100
@@ -181,7 +182,6 @@ class NewRetention(Request):
     project: ProjectFilter = None
 
 
-LOCK_TENANT: LiteralString = "SELECT FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE"
 LOCK_PROJECT: LiteralString = (
     "SELECT FROM projects WHERE (tenant, project) = (%(tenant)s, %(project)s) FOR NO KEY UPDATE"
 )

@@ -13,6 +13,8 @@ from postseal.errors import AdminError, Reason
 from postseal.registry.fields import MAX_PROJECTS, Id, ProjectIds, Request, Result, doc
 from postseal.registry.operation import Document, Operator, operation
 
+LOCK_TENANT: LiteralString = "SELECT FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE"
+
 
 class NewTenant(Request):
     """A tenant to create."""
@@ -82,7 +84,7 @@ INSERT INTO feeds (tenant, project, head) SELECT tenant, project, 0 FROM created
 @operation("POST", command="project create TENANT PROJECT", show="project {project} of tenant {tenant} created")
 async def create_project(operator: Operator, request: NewProject) -> None:
     """Create a project. A tenant can have 1,000."""
-    await operator.execute("SELECT FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE")  # Keeps the count exact.
+    await operator.execute(LOCK_TENANT)  # Keeps the count exact.
     if not await operator.execute(INSERT_PROJECT, request):
         raise AdminError(
             Reason.CONFLICT, f"tenant {operator.tenant!r} has a project {request.name!r} already: choose another name"
