@@ -296,8 +296,11 @@ async def _change_all(
     condition: LiteralString,
     *,
     resumes_workers: bool = False,
-) -> list[Step]:
-    """Apply `change` in audited batches to the destinations that meet `condition`. New deliveries are not changed."""
+) -> Counter[str]:
+    """Apply `change` in audited batches to the destinations that meet `condition`, and add up the batches' counts.
+
+    New deliveries are not changed, because one snapshot gives the last sequence of every destination.
+    """
 
     async def find(operator: Operator) -> list[_Backlog]:
         scope = Scope.of(operator, request.project, request.destination)
@@ -320,7 +323,7 @@ async def _change_all(
     pages: dict[tuple[str, str, int], dict[int, _Backlog]] = {}
     for each in await operator.transact(find):
         pages.setdefault((each.tenant, each.project, each.page), {})[each.stream] = each
-    steps: list[Step] = []
+    counts = Counter[str]()
     for (tenant, project, _), page in pages.items():
         if operator.has_timed_out(tenant, project):
             continue
@@ -331,12 +334,12 @@ async def _change_all(
                 remaining = spans
                 while remaining:
                     step, remaining = await transact(run_batch, page, remaining)
-                    steps.append(step)
+                    counts.update(changed=step.changed, expired=step.expired, in_flight=step.in_flight)
                     audited.update(step.streams)
             # A worker keeps some pauses only in memory, so no stored value shows which push destinations need this.
             if resumes_workers and (pushed := [each for each in page.values() if each.may_be_held_for(request.code)]):
                 await transact(_end_remaining_pauses, pushed, audited, request.code)
-    return steps
+    return counts
 
 
 async def _end_remaining_pauses(
@@ -451,8 +454,8 @@ async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow
     """Retry all matching deliveries now, except to disabled destinations."""
     condition = f"({_HAS_QUEUED} OR h.paused_until > now()) AND d.disabled_at IS NULL"
     change = partial(change_next, send_now)
-    steps = await _change_all(operator, request, "delivery.send-now", change, condition, resumes_workers=True)
-    return DueNow(sum(step.changed for step in steps))
+    counts = await _change_all(operator, request, "delivery.send-now", change, condition, resumes_workers=True)
+    return DueNow(counts["changed"])
 
 
 _END: LiteralString = """{found}, ended AS (
@@ -545,13 +548,12 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
 
     await operator.transact(_warn_of_intents, request)
     # The commands of broadcasts come first, so that the second pass finds any that are signed meanwhile.
-    steps: list[Step] = []
+    counts = Counter[str]()
     if request.code is None:
-        steps += await _change_all(operator, request, "delivery.cancel", cancel_unsigned, _HAS_UNSIGNED)
+        counts += await _change_all(operator, request, "delivery.cancel", cancel_unsigned, _HAS_UNSIGNED)
     change = partial(change_next, cancel) if request.code else _cancel_newest
-    steps += await _change_all(operator, request, "delivery.cancel", change, _HAS_QUEUED)
-    cancelled = sum(step.changed - step.expired for step in steps)
-    return CancelledDeliveries(cancelled, sum(step.in_flight for step in steps))
+    counts += await _change_all(operator, request, "delivery.cancel", change, _HAS_QUEUED)
+    return CancelledDeliveries(counts["changed"] - counts["expired"], counts["in_flight"])
 
 
 _LISTED: LiteralString = """
