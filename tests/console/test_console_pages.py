@@ -329,6 +329,7 @@ def test_an_archived_event_is_not_reported_as_lost(site: ConsoleSite, tenant: Te
     assert "has not arrived" in visitor.get(path).text
     tenant.sql("UPDATE streams SET archived = 3 WHERE tenant = %s")
     assert "in the archived part" in visitor.get(path).text
+    assert "in the archived part" not in visitor.get(tenant.base + "events/pump/0").text
 
 
 def test_large_data_takes_no_python_calls_for_each_value(site: ConsoleSite, tenant: Tenant):

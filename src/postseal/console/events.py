@@ -1,9 +1,9 @@
 """The Events pages: the feed or one device's stream, newest first. Their queries run as the ingest role."""
 
-from typing import Any, Final, LiteralString
+from typing import Annotated, Any, Final, LiteralString
 
 import msgspec
-from msgspec import Raw, Struct
+from msgspec import Meta, Raw, Struct
 
 from postseal.console.visit import PAGE_ROWS, Page, Visit
 from postseal.database.pool import Connection
@@ -144,7 +144,7 @@ class EventName(Request):
     """One event."""
 
     device: Id
-    sequence: Position
+    sequence: Annotated[int, Meta(ge=1, le=MAX_INTEGER)]
 
 
 class _Key(Struct):
