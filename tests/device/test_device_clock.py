@@ -218,6 +218,7 @@ def test_a_wrong_clock_stops_no_commands_behind_a_proxy_that_replaces_error_page
         for passed_s, shift_s in zip((gateway_ahead_s, 600), shifts_s, strict=True):
             now_ms = time.time_ns() // 1_000_000 + passed_s * 1_000
             clock = SimpleNamespace(monotonic=time.monotonic, time_ns=partial(int, (now_ms + shift_s * 1_000) * 10**6))
+            clock.time = partial(float, now_ms / 1_000 + shift_s)
             for module in (receive, identity):
                 monkeypatch.setattr(module, "time", clock)
             monkeypatch.setattr(responses, "_date_ms", lambda _, now_ms=now_ms: now_ms)

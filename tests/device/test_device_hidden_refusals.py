@@ -304,9 +304,9 @@ def test_an_unusable_key_is_not_blamed_for_a_login_page(plane: Plane, device: De
         device.sync(retry_for_s=0)
 
 
-def test_a_rotation_tries_no_other_signer_during_an_outage(plane: Plane, device: Device):
+def test_a_rotation_tries_no_other_signer_under_a_rate_limit(plane: Plane, device: Device):
     requests = list[bytes]()
-    with gateway(plane, device, lambda request: requests.append(request) or 502), pytest.raises(Unreachable):
+    with gateway(plane, device, lambda request: requests.append(request) or 429), pytest.raises(Unreachable):
         device.rotate_key()
     signers = {keyid for request in requests for keyid in re.findall(rb'keyid="(.+?)"', request)}
     assert signers == {device.status().identity.keyid.encode()}
@@ -391,3 +391,21 @@ def test_a_renewal_asks_for_another_credential_after_a_conflict(plane: Plane, de
     with device._store.transaction() as database:
         stored = database.execute("SELECT credential_next, credential_expires_ms FROM device").fetchone()
     assert tuple(stored) == (None, before)
+
+
+@pytest.mark.parametrize("is_expired", [False, True])
+@pytest.mark.parametrize("error_status", [400, 409, 500, 503])
+def test_a_rotation_whose_response_was_lost_long_ago_is_finished(
+    plane: Plane, device: Device, error_status: int, is_expired: bool
+):
+    old, new = device.status().identity.keyid, device.rotate_key()
+    device._store.write("UPDATE device SET keyid = ?, rotating = ?, keyid_before = NULL", old, new)
+    plane.query("UPDATE keys SET accept_until = now() - interval '1 day' WHERE tenant = %s AND keyid = %s", old)
+    if is_expired:
+        plane.query(EXPIRE)
+        use_unknown_credential(device)
+        device._store.write("UPDATE device SET credential_expires_ms = 1")
+    send(device, 1)
+    with gateway(plane, device, error_status=error_status):
+        assert device.sync(retry_for_s=0).acknowledged == 1
+    assert device.status().identity.keyid == new

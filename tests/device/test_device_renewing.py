@@ -145,13 +145,14 @@ def test_a_rotation_waits_for_its_lost_key_if_the_service_has_registered_it(
     assert (device.status().identity.keyid, device.status().conditions) == (lost.stem, [])
 
 
-def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane: Plane, device: Device):
+def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane: Plane, home: Path, device: Device):
     old = device.status().identity.keyid
     plane.revoke_key(old)
     for _ in range(2):
         with pytest.raises(NotEnrolled, match="Ask an operator for a code"):
             device.rotate_key()
-    assert (device.status().identity.keyid, device.status().identity.rotating) == (old, None)
+    assert device.status().identity.keyid == old
+    assert len(list((home / "keys").iterdir())) == 2  # Both attempts have used the same new key.
 
 
 def make_due(device: Device) -> str:
@@ -395,3 +396,34 @@ def test_the_limit_of_keys_is_named(plane: Plane, home: Path, device: Device, mo
         with pytest.raises(NotEnrolled, match=r"too many keys.*operator to revoke"):
             add_key()
     assert "revoke them. Then run `postseal device init --recover`" in str(device._home.conditions.get("recovery"))
+
+
+def test_a_rotation_that_the_limit_has_refused_is_finished_later(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """The device forgot the key, so a later replay of the refused request left it without an active key."""
+    with monkeypatch.context() as full:
+        full.setattr("postseal.registry.enrolment.MAX_KEYS", 1)
+        with pytest.raises(NotEnrolled, match="too many keys"):
+            device.rotate_key()
+    refused = device.status().identity.rotating
+    device.sync()
+    assert (device.status().identity.keyid, keyids(plane)[refused]) == (refused, "active")
+
+
+def test_the_status_shows_a_device_without_an_active_key_before_it_stops(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
+    cut_at(monkeypatch, KEYS, arrives=True)
+    with pytest.raises(Unreachable):
+        device.rotate_key()
+    plane.query("UPDATE keys SET state = 'revoked' WHERE tenant = %s AND state = 'active'")
+    for number in (1, 2):
+        send(device, number)
+        assert device.sync().acknowledged == 1
+        [condition] = device.status().conditions
+        assert (condition.code, "Ask an operator for a code" in condition.advice) == ("key_refused", True)
+    plane.enrol(home, "sensor", adds_key=True)
+    device.sync()
+    assert device.status().conditions == []

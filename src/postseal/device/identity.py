@@ -21,6 +21,7 @@ from postseal.device.network.responses import (
     ForeignResponse,
     HiddenConflict,
     HiddenRefusal,
+    RateLimited,
     Response,
     advise_on_request,
     naming_request,
@@ -566,15 +567,15 @@ class Renewer:
         self._keys.give_to_owner(key.keyid)  # The key of an interrupted rotation may have been restored by root.
         try:
             reason = self._register(key, signer, identity)
-        except ForeignResponse as error:  # The rotation stays recorded, because the service may have accepted the key.
-            if error.status > HTTPStatus.CONFLICT or not self._register_after_restore(key, identity, key.keyid):
+        except ForeignResponse as error:  # Any status may hide a refusal of the signer.
+            if isinstance(error, RateLimited) or not self._register_after_restore(key, identity, key.keyid):
                 raise
             reason = ""
         if reason == Reason.KEY_UNKNOWN and self._register_after_restore(key, identity):
             reason = ""
         # If a response was lost long ago, the old key is retired by now and the new key can sign for itself.
         if reason and self._register(key, key, identity):
-            self._store.write("UPDATE device SET rotating = NULL")
+            # The rotation stays recorded, so the status shows the refusal, and a replayed request does no harm.
             advice, code = (TOO_MANY_KEYS, "too_many_keys") if reason == Reason.CONFLICT else (NEW_CODE, "key_refused")
             raise NotEnrolled(f"the service refused this device's new key ({reason})", advice, code=code)
         update = """

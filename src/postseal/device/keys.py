@@ -15,9 +15,7 @@ from typing import Any, Final
 
 from postseal.device.logs import log
 from postseal.device.network.http import NEW_CODE
-from postseal.device.network.responses import (
-    HiddenRefusal,
-)
+from postseal.device.network.responses import ForeignResponse, RateLimited
 from postseal.device.storage.files import DESCRIPTOR_ADVICE, DISK_ADVICE, OWNER_ADVICE, file_error, reraise_interrupt
 from postseal.device.storage.home import Home
 from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
@@ -209,14 +207,19 @@ class KeyStore:
         return failures
 
     def try_each(self, attempt: Callable[[SigningKey], bool], keyids: Iterable[str]) -> bool:
-        """Return whether `attempt` succeeds for one of the keys. Otherwise raise the first HiddenRefusal, if any."""
-        hidden: list[HiddenRefusal] = []
+        """Return whether `attempt` succeeds for one of the keys. Otherwise raise the first ForeignResponse, if any.
+
+        A gateway can give a key's refusal any status, so only a rate limit ends the attempts early.
+        """
+        hidden: list[ForeignResponse] = []
         for keyid in keyids:
             try:
                 with suppress(KeyUnusable):  # An earlier key may be gone.
                     if attempt(self.find(keyid)):
                         return True
-            except HiddenRefusal as error:
+            except RateLimited:
+                raise
+            except ForeignResponse as error:
                 hidden.append(error)
         if hidden:
             raise hidden[0]

@@ -368,8 +368,7 @@ class HttpClient:
             try:
                 response = self._transmit(method, url, path, body, headers, wait_s)
             except ForeignResponse as error:
-                # nginx responds with 405 if a POST reaches a static error page.
-                may_hide_401 = error.status <= HTTPStatus.METHOD_NOT_ALLOWED or responses.is_outage(error.status)
+                may_hide_401 = not isinstance(error, responses.RateLimited)  # A gateway can give it any other status.
                 if may_hide_401 and attempt == 0 and self._replace_credential(credential, error.status):
                     continue
                 raise
