@@ -1,21 +1,24 @@
 """The condition `responses_slow`, behind a gateway that refuses nothing and delays requests."""
 
 import math
+import re
+import socket
 import threading
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
 
 import pytest
-from hostile import between, listening
+from hostile import between, listening, read_request
 from plane import Opened, Plane, problems, send, set_url
 
 from postseal.device import Device, status, system
-from postseal.device.network import connection
+from postseal.device.network import connection, http
 from postseal.device.network.http import LARGE_BODY_BYTES, SMALL_REQUEST_BYTES, HttpClient
 from postseal.device.storage.conditions import Conditions
 from postseal.device.system import uptime_s
 from postseal.wire.envelope import BATCH_PATH, CLAIM_PATH
+from until import until
 
 SLOW = {"latency": "responses_slow"}
 DELAY_S = 3_000.0  # The fixture `long_timeouts` raises the threshold to 60 s.
@@ -73,6 +76,30 @@ def test_a_queue_that_delays_every_request_is_reported(
             device.receive(print)
     assert problems(device) == SLOW
     assert caplog.messages == [str(each) for each in device.status().conditions]
+
+
+@pytest.mark.parametrize("path", [BATCH_PATH, CLAIM_PATH])
+def test_an_endless_response_is_reported_while_it_arrives(
+    device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, path: str
+):
+    """Regression: a response just above the minimum rate blocked the device for 100 minutes, with a clean status."""
+
+    def respond(peer: socket.socket) -> None:
+        if f"{path} HTTP".encode() not in (received := read_request(peer)):
+            return  # Any other response would also exceed the lowered threshold.
+        [nonce] = re.findall(rb"Postseal-Nonce: \w+\r\n", received)
+        peer.sendall(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n" + nonce + b"\r\n" + b" " * 700)
+
+    send(device, 1)
+    device.sync()  # The first upload needs a stream check.
+    device.receive(print)  # The first claim needs the signing keys.
+    send(device, 2)
+    monkeypatch.setattr(http, "LONG_BODY_S", -1.0)
+    with listening(respond) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(print if path == CLAIM_PATH else None):
+            until(lambda: "a response takes more than 30 s to arrive" in caplog.text)
+            assert problems(device).items() >= SLOW.items()
 
 
 def test_the_condition_outlasts_the_delay_and_then_ends(device: Device, queue: Queue, monkeypatch: pytest.MonkeyPatch):

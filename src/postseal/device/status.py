@@ -15,7 +15,7 @@ from postseal.device import system
 from postseal.device.identity import REFUSALS, Identity, read_identity
 from postseal.device.keys import KEY_FAULTS, KeyStore
 from postseal.device.logs import name_projects
-from postseal.device.network.http import NEW_CODE
+from postseal.device.network.http import LONG_BODY_S, NEW_CODE
 from postseal.device.receiving.claims import DELAY_SHOWN_S
 from postseal.device.receiving.dispatch import full_of_results_condition
 from postseal.device.receiving.results import WAITING
@@ -123,6 +123,13 @@ class Latency:
             if self._was_quick and received_s >= self._shown_until_s:
                 self._conditions.clear(LATENCY, "small requests get quick responses again")
             self._slow_since_s, self._was_quick = math.inf, True
+
+    def on_long_body(self) -> None:
+        """Report a response while it arrives, because it may never end."""
+        self._shown_until_s = system.uptime_s() + DELAY_SHOWN_S
+        text = f"events and commands can be late: a response takes more than {LONG_BODY_S:.0f} s to arrive"
+        advice = "If this persists, check the link's speed, and look for a gateway that sends an endless response."
+        self._conditions.report(LATENCY, "responses_slow", text, advice)
 
 
 def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = False) -> Status:

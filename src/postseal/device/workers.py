@@ -53,7 +53,8 @@ class Workers:
         with suppress(DeviceError):  # The first request reports it.
             identity = read_identity(store)
         self.session = session = StoredSession(home, store, keys, identity)
-        session.on_latency = Latency(home.conditions).on_response
+        latency = Latency(home.conditions)
+        session.on_latency, session.on_long_body = latency.on_response, latency.on_long_body
         connect, self._uses_nats = partial(HttpClient, session), bool(nats)
         if nats:
             from postseal.device.network.nats import choose_transport  # noqa: PLC0415 - asyncio slows the start

@@ -52,6 +52,7 @@ EXTRA_TIMEOUTS_S: Final = (0.0, 0.0, 0.0, 30.0, 90.0, 210.0)
 FIRST_EXTENDED_STEP: Final = 3
 ALL_KINDS: Final = ""  # The key of the step that all requests share.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
+LONG_BODY_S: Final = 30.0  # A body can arrive for hours without an error, so the status shows it after this long.
 SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request a response normally is, except for claims.
 MAX_PROBLEM_BYTES: Final = 256 << 10  # A detail can list many projects.
 CLOSE_TIMEOUT_S: Final = 0.2
@@ -184,6 +185,7 @@ class Session:
     timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
     # Called after each small request with its start and end by `uptime_s`, and with the wait of a long poll or 0.
     on_latency: Callable[[float, float, float], object] = lambda _requested_s, _received_s, _wait_s: None
+    on_long_body: Callable[[], object] = lambda: None  # Called for each part of a body after LONG_BODY_S.
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     unauthenticated_s = -math.inf  # When the service last refused a credential. `last_response` ignores a 401.
     has_hidden_limit = False  # Set if a repeat gets through after a refusal or a disconnect, until a wait fails.
@@ -617,6 +619,8 @@ class HttpClient:
                 self._large_until_s = math.inf
             self.on_activity()
             on_progress(len(part))
+            if body.elapsed_s > LONG_BODY_S:
+                self.session.on_long_body()
         problem = f"the response is too large for this request (over {max_bytes >> 10} KiB)"
         advice = f"{RETRIES} check the URL, and look for a gateway or proxy that responds itself."
         raise RequestLost(problem, advice=advice, code=ForeignResponse.code)
