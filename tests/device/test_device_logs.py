@@ -15,7 +15,6 @@ from plane import PROJECT, Plane, beat
 from fleet import issue
 from postseal.consumer import Commands, transport
 from postseal.device import Device, OutboxFull, Reject
-from postseal.device.receiving.commands import Command, run_handler
 from postseal.device.sending import sender
 from postseal.device.storage.conditions import Conditions, condition_log
 from until import WAIT_LIMIT_S
@@ -105,9 +104,28 @@ def test_a_forwarded_log_line_that_is_rejected_causes_no_further_line(
     assert [line.partition(".")[0] for line in caplog.messages] == ["rejected events: 1", "rejected events: 2"]
 
 
-def test_a_command_without_a_handler_is_logged_with_its_kind_and_the_remedy(caplog: pytest.LogCaptureFixture):
-    run_handler({"a.rr": print}, Command("1", PROJECT, 1, "", "", "", 0, "a.r", {}))
-    assert "of kind a.r is rejected: unknown_kind. Add a handler" in caplog.text
+def test_a_kind_without_a_handler_is_reported_until_it_is_handled(
+    plane: Plane, device: Device, caplog: pytest.LogCaptureFixture
+):
+    plane.deliver("sensor", 1)
+    assert device.receive({}).rejected == 1
+    device.receive({})
+    [condition] = device.status().conditions
+    assert "no handler for proposal-decision. Add a handler" in str(condition)
+    assert caplog.messages.count(str(condition)) == 1
+    plane.deliver("sensor", 1)
+    device.receive({"proposal-decision": lambda _: None})
+    assert device.status().conditions == []
+
+
+def test_a_kind_without_a_handler_is_reported_for_a_day_after_its_last_command(plane: Plane, device: Device):
+    for has_command, is_reported in ((True, True), (True, True), (False, True), (False, False)):
+        if has_command:
+            plane.deliver("sensor")
+        device.receive({})
+        assert bool(device.status().conditions) == is_reported
+        for file in device._home.root.glob("condition.*"):
+            os.utime(file, (0, file.stat().st_mtime - 13 * 3_600))
 
 
 def test_alternating_errors_are_logged_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

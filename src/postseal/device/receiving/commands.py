@@ -114,8 +114,7 @@ def run_handler(handlers: Handlers, command: Command) -> Event:
         result = {"status": "succeeded", **_describe_value(command, call_handler(handlers, command))}
     except Reject as error:
         rejection = Reject(error.code, error.text)  # A subclass may have skipped the checks of the constructor.
-        advice = ". Add a handler for this kind, and send a new command." if rejection.code == "unknown_kind" else ""
-        log.warning("command %s of kind %s is rejected: %s%s", command.id, command.kind, rejection.code, advice)
+        log.warning("command %s of kind %s is rejected: %s", command.id, command.kind, rejection.code)
         result = {"status": "rejected", "code": rejection.code, "text": rejection.text}
     return result_event(command, result)
 

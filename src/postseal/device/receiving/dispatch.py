@@ -30,7 +30,7 @@ from postseal.device.receiving.trust import TrustedKeys
 from postseal.device.receiving.watcher import Attempt, Watcher
 from postseal.device.sending.outbox import Outbox
 from postseal.device.sending.sender import explain_blocked
-from postseal.device.storage.conditions import Condition, Conditions
+from postseal.device.storage.conditions import ABANDONED_S, UNHANDLED, Condition, Conditions
 from postseal.device.storage.home import Home
 from postseal.device.storage.store import Store
 from postseal.device.system import find_write_errno, uptime_s
@@ -212,6 +212,13 @@ class Dispatcher:
             raise
         call.report.rejected += result.is_rejected
         call.report.handled += not result.is_rejected
+        subject = f"{UNHANDLED} {command.kind}"
+        if result.event.data.get("code") == "unknown_kind":
+            text = f"commands were rejected, because the application has no handler for {command.kind}"
+            advice = "Add a handler and send a new command. Otherwise this message ends a day after the last rejection."
+            self._conditions.report(subject, "handler_missing", text, advice, delivery=command.id)
+        else:
+            self._conditions.clear(subject)
         return verdict
 
     def _defer(self, call: Handling, lease: Lease, command: Command, error: Exception) -> str:
@@ -352,6 +359,8 @@ class Failures:
                 if condition.code == "handler_failed" and condition.attempt:
                     overdue_s = min(unsettled_s + 2 * Backoff().delay_s(condition.attempt, 0), RETRY_OVERDUE_S)
                 self._conditions.expire(condition.subject, overdue_s)
+            elif prefix == UNHANDLED:
+                self._conditions.expire(condition.subject, ABANDONED_S)
 
     def _has_other_failure(self, delivery: Delivery) -> bool:
         """Whether the project's condition is about another command that may still fail."""

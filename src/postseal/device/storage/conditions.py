@@ -30,6 +30,7 @@ KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
 RENEWAL_SUBJECTS: Final = ("renewal of the credential", "renewal of the key")
 TRANSPORT: Final = "transport"  # The subject of a failure of NATS.
+UNHANDLED: Final = "commands with kind"  # Followed by a kind that has no handler.
 HAS_SIZE_LIMIT: Final = "The process that reported this has a file size limit (`ulimit -f`, `LimitFSIZE`)."
 AMPLE_BYTES: Final = 16 << 20  # With this much free space, the disk itself is not full.
 LOG_AGAIN_S: Final = 3_600.0  # The shortest time between two equal log lines, unless the condition ends in between.
@@ -82,6 +83,8 @@ def _may_be_size_limit(folder: Path) -> bool:
 def _describe_recovery(subject: str) -> str:
     if subject.startswith("command "):  # It may also have expired, or been cancelled.
         return f"{subject} no longer waits for a retry"
+    if subject.startswith(UNHANDLED):  # They may also have stopped coming.
+        return f"{subject} are no longer rejected"
     is_plural = subject.startswith("commands ") or subject.endswith(("results", " keys"))
     return f"{subject} {'work' if is_plural else 'works'} again"
 
