@@ -9,7 +9,7 @@ from own_machine import HEARTBEAT, Machine, Service, invitation_code
 
 from postseal.cli import own_device
 from postseal.device.logs import log
-from postseal.device.storage.home import Home
+from postseal.device.storage.home import Activity, Home
 from ran import Cli
 
 pytestmark = pytest.mark.system
@@ -48,30 +48,25 @@ def test_a_rename_names_the_events_that_it_moves(device: Machine, operator: Cli,
     assert ran.err.startswith(f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n")
 
 
-def test_an_init_does_not_replace_a_device_that_another_init_has_just_enrolled(
-    device: Machine, service: Service, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("words", "refusal"), [(("--keyring", "--yes"), "are in files"), ((), "add --yes")], ids=["keyring", "tenant"]
+)
+def test_an_init_judges_the_home_as_an_overlapping_init_leaves_it(
+    machine: Machine, service: Service, operator: Cli, tenant: str, *, words: tuple[str, ...], refusal: str
 ):
-    """Regression: both found the home empty, so the later one changed the device without a confirmation."""
-    monkeypatch.setattr(own_device, "_find_identity", lambda _home: None)
-    ran = device("init", tenant, "d2", "--url", service.url, "--code", invitation_code(operator, tenant, "d2"))
-    assert f"another process has enrolled this home as d1 of {tenant}" in ran.why
-    code = invitation_code(operator, tenant, "d1", "--add-key")
-    assert device("init", tenant, "d1", "--url", f"{service.url}/", "--code", code).text.startswith("d1 of ")
+    """Regression: both found the home empty, so the later one replaced the device, or sought its key in the keyring."""
+    code, lock = invitation_code(operator, tenant, "d1"), Home.lock
 
+    def lock_second(home: Home, activity: Activity) -> object:
+        patched.undo()
+        assert machine("init", tenant, "d1", "--url", service.url, "--code", code).text.startswith("d1 of ")
+        return lock(home, activity)
 
-def test_an_init_does_not_switch_to_the_keyring_after_another_init_has_stored_a_key_file(
-    device: Machine, service: Service, tenant: str, monkeypatch: pytest.MonkeyPatch
-):
-    """Regression: the home then looked for its key in the keyring, and could not send."""
-    find, held = own_device._find_identity, list[bool]()
-
-    def find_late(home: Home) -> object:
-        held.append(home.is_locked("reconfiguring"))
-        return find(home) if len(held) > 1 else None
-
-    monkeypatch.setattr(own_device, "_find_identity", find_late)
-    assert "are in files" in device("init", tenant, "d1", "--url", service.url, "--code", "c", "--keyring").why
-    assert (held, (device.home / "keyring").exists()) == ([False, True], False)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Home, "lock", lock_second)
+        assert refusal in machine("init", "globex", "d2", *words, "--url", service.url, "--code", "c").why
+    assert machine("status").text.startswith(f"d1 of {tenant}")
+    assert not (machine.home / "keyring").exists()
 
 
 def test_a_terminal_is_asked_before_the_home_becomes_another_device(

@@ -28,7 +28,7 @@ from postseal.device.storage.home import Home
 from postseal.device.storage.locks import FileLock
 from postseal.device.storage.repair import list_losses
 from postseal.device.storage.store import Store
-from postseal.errors import KeyUnusable, Reason, Refused
+from postseal.errors import Busy, KeyUnusable, Reason, Refused
 from postseal.wire.proofs import FLEET_CODE_PREFIX
 from until import WAIT_LIMIT_S, until
 
@@ -146,18 +146,39 @@ def test_an_init_that_fails_after_its_commit_keeps_the_keyring(
 ):
     """Regression: the enrolled device looked for its key in a file, and a repeat of the command was refused."""
     home, code = Home(tmp_path / "home"), plane.invite("sensor")
-    args = own_device.parser().parse_args(["init", plane.tenant, "sensor", "--url", plane.url, "--keyring"])
     with monkeypatch.context() as patched:
         patched.setattr(Store, "finish_enrolment", Mock(side_effect=HomeUnusable("another process keeps reading")))
         with pytest.raises(HomeUnusable, match="keeps reading"):
-            own_device._enrol(home, args, code)
-    own_device._enrol(home, args, code)
+            init(plane, home, code, uses_keyring=True)
+    init(plane, home, code, uses_keyring=True)
     assert not Device.inspect(home.root).conditions
 
 
 def init(plane: Plane, home: Home, code: str, *, uses_keyring: bool) -> None:
     words = ["init", plane.tenant, "sensor", "--url", plane.url, *["--keyring"] * uses_keyring]
-    own_device._enrol(home, own_device.parser().parse_args(words), code)
+    own_device._enrol_exclusively(home, own_device.parser().parse_args(words), code)
+
+
+def test_a_failing_init_cannot_take_the_keyring_from_an_overlapping_init(
+    plane: Plane, ring: PlaintextKeyring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the first run removed the keyring setting, and the second run then stored its key in a file."""
+    home, code = Home(tmp_path / "home"), plane.invite("sensor")
+
+    def overlap_and_fail(*_arguments: object, **_options: object) -> None:
+        monkeypatch.setattr(own_device, "enrol", enrolment.enrol)
+        with pytest.raises(Busy, match="still initialising"):
+            init(plane, home, code, uses_keyring=True)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("postseal.device.storage.home.LOCK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(own_device, "enrol", overlap_and_fail)
+    with pytest.raises(KeyboardInterrupt):
+        init(plane, home, code, uses_keyring=True)
+    assert not home.keyring.exists()
+    init(plane, home, code, uses_keyring=True)
+    assert ring.get_password(KEYRING_SERVICE, Device.inspect(home.root).identity.keyid)
+    assert not home.keys.exists()
 
 
 @pytest.mark.usefixtures("ring")

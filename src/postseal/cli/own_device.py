@@ -18,7 +18,7 @@ import time
 from argparse import ArgumentParser, Namespace
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext, redirect_stderr, redirect_stdout, suppress
+from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout, suppress
 from datetime import UTC, datetime
 from functools import cache, partial
 from importlib import import_module
@@ -48,7 +48,16 @@ from postseal.device.storage.home import CODE_VARIABLE, Home
 from postseal.device.storage.repair import can_repair, list_losses
 from postseal.device.storage.store import Store
 from postseal.device.system import start_timer
-from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Reason, Unreachable
+from postseal.errors import (
+    NEXT_RUN_RETRIES,
+    RETRIES,
+    DeviceError,
+    EventInvalid,
+    HomeUnusable,
+    NotEnrolled,
+    Reason,
+    Unreachable,
+)
 from postseal.private_files import exists, open_private
 from postseal.stdio import discard_stdout, exit_after_signal
 from postseal.wire.envelope import RepeatedMember, require_unique
@@ -274,7 +283,7 @@ def _init(args: Namespace) -> None:
         with Device(args.home) as device:
             device.recover()
     elif code := args.code or os.environ.get(CODE_VARIABLE):
-        is_repeat = _enrol(Home(args.home), args, code.strip())  # A code from a file may end with a line break.
+        is_repeat = _enrol_exclusively(Home(args.home), args, code.strip())  # A file's code may end with a line break.
     else:
         args.usage_error(f"a code from `postseal device invite` is required: use --code or {CODE_VARIABLE}")
     if not is_repeat:
@@ -325,11 +334,21 @@ def _choose_key_store(home: Home, *, wants_keyring: bool, is_enrolled: bool, is_
     return False
 
 
-def _undo_keyring(home: Home) -> None:
-    """Return to key files, unless an enrolment has stored its identity or is still running."""
-    with suppress(DeviceError), home.lock("reconfiguring", timeout_s=1):
-        if not _find_identity(home):
-            home.keyring.unlink()
+def _enrol_exclusively(home: Home, args: Namespace, code: str) -> bool:
+    """Keep another `init` from changing the identity or the key store between this run's checks and its enrolment."""
+    required = ("url", "tenant") if code.startswith(FLEET_CODE_PREFIX) else ("url", "tenant", "device")
+    if (missing := [name for name in required if not getattr(args, name)]) and not _find_identity(home):
+        hint = f". Only a fleet code, which begins with `{FLEET_CODE_PREFIX}`, needs no DEVICE" * ("device" in missing)
+        args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE{hint}")
+    home.create()
+    is_locked = False
+    try:
+        with home.lock("initialising") as is_locked:
+            return _enrol(home, args, code)
+    except HomeUnusable:
+        if is_locked:
+            raise
+    return _enrol(home, args, code)  # A boot script's repeat must succeed on a disk that refuses the lock file.
 
 
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
@@ -337,38 +356,18 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     old = _find_identity(home)
     target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
     is_fleet_code = code.startswith(FLEET_CODE_PREFIX)
-    required = ("url", "tenant") if is_fleet_code else target
-    if missing := [name for name in required if not target[name]]:
-        hint = (
-            f". Only a fleet code, which begins with `{FLEET_CODE_PREFIX}`, needs no DEVICE"
-            if "device" in missing
-            else ""
-        )
-        args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE{hint}")
     was, becomes = old and f"{old.device} of {old.tenant}", "{device} of {tenant}".format_map(target)
     is_renamed = was not in (None, becomes) and not (is_fleet_code or args.restored)  # Neither of these can rename.
     if old and not args.yes and (args.restored or not is_fleet_code):
         _confirm_replacement(home, old, is_restored=args.restored, **target)
-    home.create()
-    # Another `init` may be enrolling this home with key files.
-    with home.lock("reconfiguring") if args.keyring and not old else nullcontext():
-        is_enrolled = bool(old or (args.keyring and _find_identity(home)))
-        is_repeat = is_enrolled and is_fleet_code and not args.restored
-        enables_keyring = _choose_key_store(
-            home, wants_keyring=args.keyring, is_enrolled=is_enrolled, is_repeat=is_repeat
-        )
-
-    def may_replace(found: Identity) -> bool:
-        """Whether the confirmation above covers this device. Another `init` may have changed the home since."""
-        covered = [(target["url"].rstrip("/"), target["tenant"], target["device"])]
-        covered += [(old.url.rstrip("/"), old.tenant, old.device)] if old else []
-        return args.yes or is_fleet_code or (found.url.rstrip("/"), found.tenant, found.device) in covered
-
+    is_repeat = bool(old) and is_fleet_code and not args.restored
+    enables_keyring = _choose_key_store(home, wants_keyring=args.keyring, is_enrolled=bool(old), is_repeat=is_repeat)
     try:
-        enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, may_replace=may_replace, **target)
+        enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
     except (DeviceError, KeyboardInterrupt) as error:  # A keyring may wait for a password.
-        if enables_keyring:
-            _undo_keyring(home)
+        with suppress(DeviceError):
+            if enables_keyring and not _find_identity(home):  # The enrolment can also fail after its commit.
+                home.keyring.unlink()
         if not (is_repeat and isinstance(error, CodeRefused | Unreachable)):
             raise
         say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
@@ -376,8 +375,6 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         if (new := _find_identity(home)) and old:
             # If a fleet code has given a new key, a restore had lost the device, so the service also lacks its events.
             is_repeat = new.keyid == old.keyid and not args.restored
-        if args.keyring and not (is_enrolled or exists(home.keyring)):
-            say("the private key is in a file, because another `init` has failed and removed the keyring setting")
         if new and exists(home.keyring) and not is_repeat:
             say(f"the private key is in the system's keyring ({KeyStore(home).name_backend(new.keyid)})")
     if is_renamed:

@@ -99,15 +99,7 @@ class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):
 @hides_locals
 @retry_repaired
 def enrol(
-    home: Home,
-    *,
-    url: str,
-    tenant: str,
-    device: str,
-    code: str,
-    skip_sync: bool = False,
-    restored: bool = False,
-    may_replace: Callable[[Identity], bool] = lambda _: True,
+    home: Home, *, url: str, tenant: str, device: str, code: str, skip_sync: bool = False, restored: bool = False
 ) -> None:
     """Enrol a device in `home`. Raises DeviceError. A failed call can be repeated with the same code.
 
@@ -115,7 +107,6 @@ def enrol(
     The previous device syncs first, unless `skip_sync`: an event may then arrive under both names, and an
     acknowledged event that a restored service has lost is not sent again.
     The name, the tenant and the service cannot change while a process receives commands.
-    `may_replace` is asked about the previous device once no other enrolment can change it.
 
     `restored` states that `url` serves this device's own tenant, even if it was created again after a restore. The
     device then keeps all its events and sends them there. The names of the tenant and the device must stay the same.
@@ -143,9 +134,6 @@ def enrol(
                 if code.startswith(FLEET_CODE_PREFIX) and not (device or restored or _find_identity(store)):
                     _enrol_unnamed(home, store, url, tenant, code)
                 elif not is_enrolled(is_brief=False):  # Another process may have been faster.
-                    if (previous := _find_identity(store)) and not may_replace(previous):
-                        problem = f"another process has enrolled this home as {previous.device} of {previous.tenant}"
-                        raise DeviceError(problem, "A second device needs its own --home. The code is still unused.")
                     _enrol(home, store, url, tenant, device, code, skip_sync=skip_sync, restored=restored)
             except NotEnrolled:
                 _dismiss_failed_attempts(home, store)

@@ -34,7 +34,7 @@ STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no a
 HIDDEN_STUCK_S: Final = 60.0  # The same for a sync in another PID namespace, whose suspension is not visible.
 PAUSE_NOTICE_S: Final = 10.0  # The status shows an enrolment or a recovery that pauses the uploads for longer.
 
-Activity = Literal["syncing", "receiving", "renewing", "reconfiguring"]
+Activity = Literal["syncing", "receiving", "renewing", "reconfiguring", "initialising"]
 
 
 def _hash_boot() -> int:

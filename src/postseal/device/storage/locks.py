@@ -74,7 +74,7 @@ def require_same_device(folder: Path, owner: Owner | None) -> None:
     An enrolment waits for handlers and syncs, but cannot do so if the home was deleted or swapped first.
     """
     activities = list_activities(folder)
-    enrolling = [each.thread_id for each in activities if each.activity == "reconfiguring"]
+    enrolling = [each.thread_id for each in activities if each.activity in ("reconfiguring", "initialising")]
     for activity in activities:
         if activity.thread_id in enrolling:  # That thread may change the device.
             continue
