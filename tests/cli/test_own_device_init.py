@@ -69,6 +69,14 @@ def test_an_init_judges_the_home_as_an_overlapping_init_leaves_it(
     assert not (machine.home / "keyring").exists()
 
 
+def test_a_boot_script_does_not_wait_for_another_init(machine: Machine, service: Service, operator: Cli, tenant: str):
+    """The other run may be waiting for a confirmation."""
+    boot = ("init", tenant, "d1", "--url", service.url, "--code", invitation_code(operator, tenant, "d1"))
+    assert machine(*boot).text.startswith("d1 of ")
+    with Home(machine.home).lock("initialising"):
+        assert machine(*boot).text.startswith("d1 of ")
+
+
 def test_a_terminal_is_asked_before_the_home_becomes_another_device(
     device: Machine, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
 ):

@@ -30,7 +30,7 @@ from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print
 from postseal.cli.parsing import Between, Parser
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.client import load_lazy_modules
-from postseal.device.enrolment import CodeRefused, enrol
+from postseal.device.enrolment import CodeRefused, enrol, may_be_repeat
 from postseal.device.identity import Identity, read_identity
 from postseal.device.keys import KeyStore
 from postseal.device.logs import name_projects
@@ -53,7 +53,6 @@ from postseal.errors import (
     RETRIES,
     DeviceError,
     EventInvalid,
-    HomeUnusable,
     NotEnrolled,
     Reason,
     Unreachable,
@@ -340,15 +339,11 @@ def _enrol_exclusively(home: Home, args: Namespace, code: str) -> bool:
     if (missing := [name for name in required if not getattr(args, name)]) and not _find_identity(home):
         hint = f". Only a fleet code, which begins with `{FLEET_CODE_PREFIX}`, needs no DEVICE" * ("device" in missing)
         args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE{hint}")
+    if may_be_repeat(home, code) and not args.restored and _find_identity(home):
+        return _enrol(home, args, code)  # The application must start despite another `init` or a read-only disk.
     home.create()
-    is_locked = False
-    try:
-        with home.lock("initialising") as is_locked:
-            return _enrol(home, args, code)
-    except HomeUnusable:
-        if is_locked:
-            raise
-    return _enrol(home, args, code)  # A boot script's repeat must succeed on a disk that refuses the lock file.
+    with home.lock("initialising"):
+        return _enrol(home, args, code)
 
 
 def _enrol(home: Home, args: Namespace, code: str) -> bool:

@@ -305,6 +305,11 @@ def _read_used_codes(home: Home) -> list[bytes]:
     return []
 
 
+def may_be_repeat(home: Home, code: str) -> bool:
+    """Whether a boot script may give this code at every start: a fleet code, or one that this home has used."""
+    return code.startswith(FLEET_CODE_PREFIX) or _hash_code(code).encode() in _read_used_codes(home)
+
+
 def _is_enrolled(
     home: Home, store: Store, url: str, tenant: str, device: str, code: str, *, restored: bool, is_brief: bool
 ) -> bool:
@@ -312,12 +317,11 @@ def _is_enrolled(
 
     A fleet code also has nothing to do if the home is another device.
     """
-    is_fleet_code, is_used = code.startswith(FLEET_CODE_PREFIX), _hash_code(code).encode() in _read_used_codes(home)
-    if not (is_fleet_code or is_used) or (identity := _find_identity(store)) is None:
+    if not may_be_repeat(home, code) or (identity := _find_identity(store)) is None:
         return False
     current = (identity.url.rstrip("/"), identity.tenant, identity.device)
     if current != (url.rstrip("/"), tenant, device or identity.device):
-        if restored or not is_fleet_code:
+        if restored or not code.startswith(FLEET_CODE_PREFIX):
             return False
         # A boot script must not undo an operator's change, and another name would let a revoked device back in.
         problem = f"this home stays {identity.device} of {identity.tenant} at {identity.url}"
