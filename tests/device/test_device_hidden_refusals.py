@@ -304,12 +304,37 @@ def test_an_unusable_key_is_not_blamed_for_a_login_page(plane: Plane, device: De
         device.sync(retry_for_s=0)
 
 
-def test_a_rotation_tries_no_other_signer_under_a_rate_limit(plane: Plane, device: Device):
-    requests = list[bytes]()
-    with gateway(plane, device, lambda request: requests.append(request) or 429), pytest.raises(Unreachable):
+@pytest.mark.parametrize(("status", "rotations", "recoveries"), [(429, 1, 1), (502, 2, 2)])
+def test_a_rate_limit_or_an_outage_is_not_multiplied_by_the_earlier_keys(
+    plane: Plane, device: Device, status: int, rotations: int, recoveries: int
+):
+    for _ in range(3):
         device.rotate_key()
+    requests = list[bytes]()
+    with gateway(plane, device, lambda request: requests.append(request) or status):
+        with pytest.raises(Unreachable):
+            device.rotate_key()
+        with pytest.raises(Unreachable):
+            device._workers.session.recover_credential(device._workers.down)
     signers = {keyid for request in requests for keyid in re.findall(rb'keyid="(.+?)"', request)}
-    assert signers == {device.status().identity.keyid.encode()}
+    proven = {
+        key for request in requests if b"/recovery" in request for key in re.findall(rb'"proof":"(.+?)"', request)
+    }
+    assert (len(signers), len(proven)) == (rotations, recoveries)
+
+
+@pytest.mark.parametrize(("status", "failures"), [(403, 1), (403, 2), (502, 1), (502, 3)])
+def test_a_gateways_brief_fault_does_not_make_a_rotation_retire_another_key(
+    plane: Plane, home: Path, device: Device, status: int, failures: int
+):
+    """An enrolment leaves the earlier key active. The rotation used it to sign, and the replaced key stayed active."""
+    plane.enrol(home, "sensor", adds_key=True)
+    replaced, statuses = read_identity(device._store).keyid, iter([status] * failures)
+    with gateway(plane, device, lambda _: next(statuses, None)), pytest.raises(Unreachable):
+        device.rotate_key()
+    set_url(device, plane.url)
+    device.rotate_key()
+    assert plane.query("SELECT state FROM keys WHERE tenant = %s AND keyid = %s", replaced) == [("retiring",)]
 
 
 def test_a_rotation_finishes_behind_a_login_page_after_the_old_key_has_ended(plane: Plane, device: Device):

@@ -145,14 +145,13 @@ def test_a_rotation_waits_for_its_lost_key_if_the_service_has_registered_it(
     assert (device.status().identity.keyid, device.status().conditions) == (lost.stem, [])
 
 
-def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane: Plane, home: Path, device: Device):
+def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane: Plane, device: Device):
     old = device.status().identity.keyid
     plane.revoke_key(old)
     for _ in range(2):
         with pytest.raises(NotEnrolled, match="Ask an operator for a code"):
             device.rotate_key()
-    assert device.status().identity.keyid == old
-    assert len(list((home / "keys").iterdir())) == 2  # Both attempts have used the same new key.
+    assert (device.status().identity.keyid, device.status().identity.rotating) == (old, None)
 
 
 def make_due(device: Device) -> str:
@@ -395,7 +394,9 @@ def test_the_limit_of_keys_is_named(plane: Plane, home: Path, device: Device, mo
     for add_key in (device.rotate_key, device.recover, lambda: plane.enrol(home, "sensor", adds_key=True)):
         with pytest.raises(NotEnrolled, match=r"too many keys.*operator to revoke"):
             add_key()
-    assert "revoke them. Then run `postseal device init --recover`" in str(device._home.conditions.get("recovery"))
+    assert "revoke them. Once two more keys fit, run `postseal device init --recover`" in str(
+        device._home.conditions.get("recovery")
+    )
 
 
 def test_a_rotation_that_the_limit_has_refused_is_finished_later(

@@ -495,7 +495,7 @@ class Device:
                 if error.code in {*REFUSALS, "key_refused"}:  # Another attempt cannot help.
                     self._home.conditions.report_error("recovery", error)
                 elif error.code == "too_many_keys":
-                    advice = f"{error.advice} Then run `postseal device init --recover` again."
+                    advice = f"{error.advice} Once two more keys fit, run `postseal device init --recover` again."
                     self._home.conditions.report("recovery", error.code, f"recovery: {error.problem}", advice)
                 raise
             except Unreachable as error:

@@ -63,6 +63,7 @@ KEY_PROBLEMS: Final[dict[str, str]] = {
     Reason.KEY_RETIRED: "this device's key was retired",
 }
 REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}  # Codes that mean a refusal of the key or the credential.
+KEY_SUBJECT: Final = "key"  # The subject of the condition that only an enrolment or a rotation ends.
 TOO_MANY_KEYS: Final = "The device has too many keys. Wait until old ones retire, or ask an operator to revoke them."
 
 
@@ -436,7 +437,8 @@ class Renewer:
                 conditions.clear(f"renewal of the {name}")
             except DeviceError as error:
                 context = f"the device's {name} is not renewed yet"
-                if not (stop.is_set() and isinstance(error, Unreachable)):  # A stop aborts the request.
+                is_aborted = stop.is_set() and isinstance(error, Unreachable)
+                if not (is_aborted or error.code == "key_refused"):  # `_switch_key` has reported that refusal.
                     conditions.report_error(f"renewal of the {name}", error, context)
             finally:
                 self._retry_at_s = time.monotonic() + RENEWAL_RETRY_S
@@ -460,7 +462,8 @@ class Renewer:
             if error.status == HTTPStatus.FORBIDDEN and time.monotonic() >= self._check_at_s:
                 self._check_at_s = time.monotonic() + RENEWAL_RETRY_S
                 with suppress(Unreachable, KeyUnusable):
-                    if not self._is_key_accepted():
+                    identity = read_identity(self._store)
+                    if not self._is_active(self._keys.find(identity.keyid), identity):
                         self.replace_refused_key(Reason.KEY_UNKNOWN, stop)
             raise
         if self.replace_refused_key(response.reason, stop):
@@ -471,11 +474,9 @@ class Renewer:
             raise NotEnrolled(KEY_PROBLEMS[response.reason], NEW_CODE, code=response.reason)
         return response
 
-    def _is_key_accepted(self) -> bool:
-        """Register the current key with its own signature, which changes nothing."""
-        identity = read_identity(self._store)
-        key = self._keys.find(identity.keyid)
-        with suppress(HiddenRefusal):
+    def _is_active(self, key: SigningKey, identity: Identity) -> bool:
+        """Register a key with its own signature, which changes nothing. A gateway's response counts as a refusal."""
+        with suppress(ForeignResponse):
             return not self._register(key, key, identity)
         return False
 
@@ -509,10 +510,9 @@ class Renewer:
             advice = f"{error.advice} If that does not help: {NEW_CODE}".lstrip()
             raise Unreachable(problem, error.retry_after_s, advice, code=error.code) from None
 
-    def _register_after_restore(self, key: SigningKey, identity: Identity, *other_keyids: str) -> bool:
-        """Return whether the service accepts `key` with the signature of `other_keyids` or of an earlier key."""
-        keyids = [*other_keyids, *identity.earlier_keyids]
-        return self._keys.try_each(lambda signer: not self._register(key, signer, identity), keyids)
+    def _register_after_restore(self, key: SigningKey, identity: Identity) -> bool:
+        """Return whether the service accepts `key` with the signature of an earlier key."""
+        return self._keys.try_each(lambda signer: not self._register(key, signer, identity), identity.earlier_keyids)
 
     def _renew_credential(self, identity: Identity) -> None:
         if not identity.is_renewal_due:
@@ -568,20 +568,36 @@ class Renewer:
         try:
             reason = self._register(key, signer, identity)
         except ForeignResponse as error:  # Any status may hide a refusal of the signer.
-            if isinstance(error, RateLimited) or not self._register_after_restore(key, identity, key.keyid):
+            if isinstance(error, RateLimited) or not self._register_despite_gateway(key, signer, identity, error):
                 raise
             reason = ""
         if reason == Reason.KEY_UNKNOWN and self._register_after_restore(key, identity):
             reason = ""
         # If a response was lost long ago, the old key is retired by now and the new key can sign for itself.
         if reason and self._register(key, key, identity):
-            # The rotation stays recorded, so the status shows the refusal, and a replayed request does no harm.
-            advice, code = (TOO_MANY_KEYS, "too_many_keys") if reason == Reason.CONFLICT else (NEW_CODE, "key_refused")
-            raise NotEnrolled(f"the service refused this device's new key ({reason})", advice, code=code)
+            problem = f"the service refused this device's new key ({reason})"
+            if reason == Reason.CONFLICT:  # The rotation stays recorded, because a replay of the request may succeed.
+                raise NotEnrolled(problem, TOO_MANY_KEYS, code="too_many_keys")
+            self._store.write("UPDATE device SET rotating = NULL")
+            # The current key is not active, but may still work for some days. Until then, no other failure shows this.
+            self._home.conditions.report(KEY_SUBJECT, "key_refused", problem, NEW_CODE)
+            raise NotEnrolled(problem, NEW_CODE, code="key_refused")
         update = """
             UPDATE device SET keyid = ?, rotating = NULL,
                 keyid_before = substr(keyid || ' ' || coalesce(keyid_before, ''), 1, ?)"""
         self._store.write(update, key.keyid, EARLIER_KEYS * (len(key.keyid) + 1))
+        self._home.conditions.clear(KEY_SUBJECT)
+
+    def _register_despite_gateway(
+        self, key: SigningKey, signer: SigningKey, identity: Identity, error: ForeignResponse
+    ) -> bool:
+        """Return whether the service has `key` from an earlier request, or accepts it from an earlier key."""
+        if self._is_active(key, identity):
+            return True
+        # The service retires the key that signs. An earlier key must not sign if the current one would stay active.
+        if error.status > HTTPStatus.CONFLICT or self._is_active(signer, identity):
+            return False
+        return self._register_after_restore(key, identity)
 
     def _register(self, key: SigningKey, signer: SigningKey, identity: Identity) -> str:
         """Return the reason for a permanent refusal, or an empty string on success. Raises Unreachable."""

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from postseal.device.logs import log
 from postseal.device.network.http import NEW_CODE
-from postseal.device.network.responses import ForeignResponse, RateLimited
+from postseal.device.network.responses import ForeignResponse, RateLimited, is_outage
 from postseal.device.storage.files import DESCRIPTOR_ADVICE, DISK_ADVICE, OWNER_ADVICE, file_error, reraise_interrupt
 from postseal.device.storage.home import Home
 from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
@@ -209,7 +209,8 @@ class KeyStore:
     def try_each(self, attempt: Callable[[SigningKey], bool], keyids: Iterable[str]) -> bool:
         """Return whether `attempt` succeeds for one of the keys. Otherwise raise the first ForeignResponse, if any.
 
-        A gateway can give a key's refusal any status, so only a rate limit ends the attempts early.
+        A gateway can give a key's refusal any status. Status 429 ends the attempts. After a 5xx, only the second key is
+        still tried, so that an outage causes few requests.
         """
         hidden: list[ForeignResponse] = []
         for keyid in keyids:
@@ -217,10 +218,10 @@ class KeyStore:
                 with suppress(KeyUnusable):  # An earlier key may be gone.
                     if attempt(self.find(keyid)):
                         return True
-            except RateLimited:
-                raise
             except ForeignResponse as error:
                 hidden.append(error)
+                if isinstance(error, RateLimited) or (is_outage(error.status) and len(hidden) > 1):
+                    raise
         if hidden:
             raise hidden[0]
         return False

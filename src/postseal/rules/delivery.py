@@ -61,7 +61,7 @@ ADVICE: Final[dict[str, str]] = {
     Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination or webhook",
     Code.ANSWER_INVALID: (
         "the connection closed without a complete response, or the response is malformed: "
-        "check the URL and the receiver's log, then any proxy's"
+        "check the URL and the receiver's log, and the log of any proxy"
     ),
     Code.ANSWER_TOO_LARGE: "the response is too large: check that the URL is the receiver's",
     Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
