@@ -130,6 +130,11 @@ def test_only_the_database_shows_the_audit_log_of_the_platform(
     assert remote("audit", "list").text == remote("audit", "list", tenant).text
 
 
+def test_creating_an_existing_subscription_warns_that_it_keeps_its_position(remote: Cli, tenant: str) -> None:
+    first, second = (remote("subscription", "create", tenant, "apollo", "billing", "--after", "now") for _ in range(2))
+    assert (first.err, second.code, "keeps its position" in second.err) == ("", 0, True)
+
+
 def test_a_new_subscription_warns_of_unknown_names_in_its_filter(
     remote: Cli, tenant: str, shared_access: Access
 ) -> None:

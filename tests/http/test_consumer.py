@@ -268,6 +268,21 @@ def test_a_second_reader_fences_the_first(project: Project, caplog: pytest.LogCa
     assert "the cursor was not saved" in caplog.text
 
 
+def test_a_reader_does_not_claim_a_subscription_that_was_created_again(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    call = Transport.call
+
+    def recreate_before_claim(transport: Transport, method: str, path: str, *rest: Any, **options: Any) -> Any:
+        if path.endswith("/claim"):
+            project.sql("UPDATE subscriptions SET created_at = now() + interval '1 s' WHERE tenant = %s")
+        return call(transport, method, path, *rest, **options)
+
+    monkeypatch.setattr(Transport, "call", recreate_before_claim)
+    with pytest.raises(Refused, match="created again"):
+        read(project, subscription="billing")
+
+
 def test_missing_events_are_reported_in_order(project: Project, caplog: pytest.LogCaptureFixture):
     project.send(project.a, 1)
     project.send(project.a, 2, 3, 6)

@@ -395,6 +395,17 @@ def test_a_delayed_copy_of_a_claim_does_not_revive_its_reader(project: Project, 
     assert project.call("/ack", reader=old, position=2).reason == "reader_fenced"
 
 
+def test_a_delayed_claim_does_not_take_over_a_new_subscription_of_the_same_name(project: Project):
+    """The delayed acknowledgement that followed made the new reader skip events."""
+    project.send(project.a, 1, 2)
+    old = {"reader": str(uuid4()), "createdAtMs": project.call().document["createdAtMs"]}
+    assert project.call("/claim", **old).document["position"] == 0
+    project.operate("projects/apollo/subscriptions/billing/delete")
+    project.call()
+    assert project.call("/claim", **old).reason == "reader_fenced"
+    assert project.call("/ack", reader=old["reader"], position=2).reason == "reader_fenced"
+
+
 def test_nothing_crosses_a_tenant_or_a_project(project: Project):
     other = Project.create(project.site)
     project.send(project.a, 1, 2)

@@ -49,6 +49,7 @@ class _Page(Struct):
 
 
 class _Subscription(Struct, rename="camel"):
+    created_at_ms: int
     acknowledged_at_ms: int | None
 
 
@@ -184,10 +185,11 @@ class _Reader:
         call, path = self._transport.call, self._subscription_path
         if path:
             settings = {"from": self._after, "partitions": self._partitions, **self._filters}
-            is_unused = call("PUT", path, _Subscription, document=settings).acknowledged_at_ms is None
+            found = call("PUT", path, _Subscription, document=settings)
             # Retries of the claim send the same token, so a delayed attempt does not fence this reader.
-            claim = call("POST", f"{path}/claim", _Claim, document={"partition": self._partition, "reader": uuid4()})
-            if is_unused and self._after and claim.position:
+            wanted = {"partition": self._partition, "reader": uuid4(), "createdAtMs": found.created_at_ms}
+            claim = call("POST", f"{path}/claim", _Claim, document=wanted)
+            if found.acknowledged_at_ms is None and self._after and claim.position:
                 log.warning(
                     "postseal: the subscription has no acknowledgement yet, and skips the events up to position %d. "
                     "If a restore removed it, move it back with `postseal subscription seek`.",

@@ -243,12 +243,20 @@ async def read_cursor(connection: Connection, partition: Partition, reader: str 
     return position, Selection(device, kind, partition.partition, partitions)
 
 
-async def claim(connection: Connection, partition: Partition, token: str | None = None) -> PartitionClaim:
-    """Become the partition's only reader, with `token` or a random one."""
+async def claim(
+    connection: Connection, partition: Partition, token: str | None = None, created_at_ms: int | None = None
+) -> PartitionClaim:
+    """Become the partition's only reader, with `token` or a random one. The caller must roll back if this raises.
+
+    `created_at_ms` keeps a delayed claim from taking over a later subscription of the same name.
+    """
     reader = token or str(uuid4())
     await connection.execute(CLAIM, structs.asdict(partition) | {"reader": reader})
     if (await connection.execute(FIND_WEBHOOK + NAMED, structs.asdict(partition))).rowcount:
         raise Refused(Reason.CONFLICT, "the subscription is pushed to a webhook: read another subscription")
+    found = await describe(connection, FeedKey(partition.tenant, partition.project), partition.subscription)
+    if created_at_ms not in (None, found.created_at_ms):
+        raise Refused(Reason.READER_FENCED, "the subscription was deleted and created again: restart the reader")
     position, _ = await read_cursor(connection, partition, reader)
     return PartitionClaim(reader, position)
 
@@ -302,7 +310,11 @@ async def describe_unknown_names(operator: Operator, found: Subscription) -> str
 async def create_subscription(operator: Operator, request: NewSubscription) -> CreatedSubscription:
     """Create a subscription. Nothing changes if it exists with the same settings."""
     feed = FeedKey(operator.tenant, request.project)
-    found, _ = await ensure(operator.connection, feed, request.subscription, request, account=operator.account)
+    found, is_new = await ensure(operator.connection, feed, request.subscription, request, account=operator.account)
+    if not is_new:
+        operator.warnings.add(
+            "the subscription exists and keeps its position: use `postseal subscription seek` to move it"
+        )
     return CreatedSubscription(**structs.asdict(found), warning=await describe_unknown_names(operator, found))
 
 

@@ -42,7 +42,7 @@ from postseal.limits import Cache
 from postseal.registry import streams
 from postseal.registry.authentication import CALL_PERMITS, RateLimited, Role
 from postseal.registry.feed import FeedKey
-from postseal.registry.fields import DeviceFilter, Limit, Request, Result, Uuid, doc
+from postseal.registry.fields import DeviceFilter, Limit, Request, Result, Time, Uuid, doc
 from postseal.registry.kinds import read_kind_names
 from postseal.registry.operation import DEFAULT_LIMIT
 from postseal.service.compose import Service
@@ -89,6 +89,7 @@ class ClaimedPartition(Request):
 
     partition: PartitionName = "1/1"
     reader: Annotated[Uuid | None, doc("A new random token, which makes the claim safe to repeat.")] = None
+    created_at_ms: Annotated[Time | None, doc("The subscription's creation time, which the claim requires.")] = None
 
 
 class FeedAck(Request):
@@ -206,10 +207,9 @@ class FeedEndpoints:
 
     async def claim(self, request: ApiRequest[Nothing, ClaimedPartition]) -> PartitionClaim:
         """Become the only reader of a partition. The previous reader is fenced."""
-        partition = _partition(request, request.body.partition)
-        return await self._transact(
-            request, partial(subscriptions.claim, partition=partition, token=request.body.reader)
-        )
+        body, partition = request.body, _partition(request, request.body.partition)
+        claim = partial(subscriptions.claim, partition=partition, token=body.reader, created_at_ms=body.created_at_ms)
+        return await self._transact(request, claim)
 
     async def acknowledge(self, request: ApiRequest[Nothing, FeedAck]) -> AcknowledgedPosition:
         """Advance a partition's cursor. A position at or below the cursor changes nothing."""
