@@ -203,6 +203,8 @@ def test_a_ban_on_do_blocks_does_not_fail_readiness(site: Site, monkeypatch: pyt
 def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -> None:
     """A newer schema may lack a listed grant or key, and must not take the old processes out of service."""
     with as_owner(site.access) as owner:
+        owner.execute("REVOKE ALL ON payloads FROM postseal_sweep")
+        assert not fault(site)
         owner.execute("REVOKE INSERT ON holds FROM postseal_admin")
         assert "postseal verify" in fault(site)
         owner.execute("INSERT INTO schema_migrations VALUES (1000, 'newer'); DROP INDEX signing_keys_one_next")

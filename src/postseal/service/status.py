@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import re
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -433,7 +434,9 @@ async def _probe_grants(connection: Connection) -> None:
         raise Unavailable(problem)
     if (pending := await count_pending(connection)) > 0:  # A child process has restarted after an upgrade in place.
         raise Unavailable(SCHEMA_OLDER)
-    if pending == 0 and any(MISSING_GRANT in each for each in await compare_grants(connection)):
+    differences = await compare_grants(connection) if pending == 0 else []
+    # No request uses the sweep's role, and its failures have their own alert.
+    if any(MISSING_GRANT in each and not re.search(r": \w+_sweep ", each) for each in differences):
         advice = "`postseal verify` shows which, and `postseal migrate` restores privileges"
         raise Unavailable(f"a table or a privilege is missing in the database: {advice}")
 
