@@ -106,7 +106,9 @@ CONNECT_ADVICE: Final = {
     "is a standby": (
         "Check that `database_url` includes the primary. If this server should be the primary, promote it"
     ),
-    "default_transaction_read_only is on": "Turn that setting off, and check the server's free disk space",
+    "default_transaction_read_only is on": (
+        "Turn that setting off, and check the server's free disk space. Behind PgBouncer, then run its `RECONNECT`"
+    ),
     "certificate verify failed": (
         "Check this machine's clock, that the server's certificate has not expired, and that `sslrootcert` has its CA"
     ),

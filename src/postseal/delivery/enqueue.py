@@ -103,8 +103,8 @@ _NOT_A_DEVICE = (
 _RETIRED = "the destination's device is retired"
 _NO_KEY = "the tenant has no active signing key: run `postseal key create`, or `key rotate` if it has a next key"
 _UNUSABLE_KEY = (
-    "the tenant's signing key is missing or cannot be used: copy the active key's file to `signing_keys_dir` on every "
-    "machine. Only if every copy is lost, run `postseal key rotate`"
+    "the tenant's signing key is missing or cannot be used: see the service's log. If a machine lacks the active key's "
+    "file, copy it to `signing_keys_dir`. Only if every copy is lost, run `postseal key rotate`"
 )
 _STORE_FAILED = "the key store did not sign with an active key of the tenant: see `not_signed` in the service's log"
 _BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"

@@ -226,7 +226,7 @@ async def test_refusals_count_against_the_budget_of_a_transaction(
 @pytest.mark.usefixtures("devices")
 async def test_a_relay_without_the_key_file_advises_copying_it(outbox: Outbox, tmp_path: Path):
     await send(outbox, "command-1")
-    with pytest.raises(SigningFailed, match="copy the active key's file"):
+    with pytest.raises(SigningFailed, match="lacks the active key's file, copy it"):
         await replace(outbox, keys=PemFolder(tmp_path / "empty")).relay_broadcasts(TENANT, PROJECT)
 
 
