@@ -24,10 +24,10 @@ from postseal.device.enrolment import enrol
 from postseal.device.identity import read_identity
 from postseal.device.keys import SigningKey
 from postseal.device.network.http import HttpClient, Session
-from postseal.device.network.responses import Response
+from postseal.device.network.responses import Problem, Response
 from postseal.device.storage.home import Home
 from postseal.device.storage.store import Store
-from postseal.errors import AdminError, DeviceError, NotEnrolled, OutboxFull, Refused, Unreachable
+from postseal.errors import AdminError, DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Refused, Unreachable
 from postseal.registry import authentication
 from postseal.registry.credentials import (
     CredentialFilter,
@@ -627,3 +627,36 @@ def test_a_boot_command_shows_a_refused_credential_until_it_works_again(
     plane.query("UPDATE credentials SET revoked_at = NULL WHERE tenant = %s")
     boot() if next_step == "boot" else opened(tmp_path / "home").sync()
     assert codes(tmp_path / "home") == []
+
+
+@pytest.mark.parametrize("problem", [Problem("/problems/unavailable", "unavailable", retryable=True), None])
+def test_a_boot_command_keeps_a_refusal_unless_the_service_confirms_the_credential(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, problem: Problem | None
+):
+    """Regression: the service's 503, or a gateway's own JSON, counted as a success."""
+    boot = boot_command(plane, tmp_path / "home")
+    plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s")
+    Home(tmp_path / "home").conditions.report("reporting", "credential_refused", "refused")
+    monkeypatch.setattr(HttpClient, "get", lambda *_: Response(problem, b"{}", None, None, Mock()))
+    boot()
+    assert codes(tmp_path / "home") == ["credential_refused"]
+
+
+def test_a_boot_command_succeeds_with_a_refused_credential_on_a_read_only_disk(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    boot = boot_command(plane, tmp_path / "home")
+    monkeypatch.setattr(HttpClient, "get", Mock(side_effect=NotEnrolled("refused", code="credential_refused")))
+    monkeypatch.setattr(Home, "pause_syncing", Mock(side_effect=HomeUnusable("read-only")))
+    boot()
+    assert capsys.readouterr().err.splitlines()[-2:] == ["postseal: refused", "postseal: read-only"]
+
+
+def test_the_status_tells_a_running_enrolment_from_an_interrupted_one(plane: Plane, tmp_path: Path):
+    home = Home(tmp_path / "home")
+    with losing_responses("/v1/enrolments"), pytest.raises(Unreachable):
+        plane.enrol(home.root, "kiosk")
+    with home.lock("initialising"), pytest.raises(NotEnrolled, match="still running"):
+        Device.inspect(home.root)
+    with pytest.raises(NotEnrolled, match="did not finish"):
+        Device.inspect(home.root)

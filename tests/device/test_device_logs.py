@@ -113,6 +113,8 @@ def test_a_kind_without_a_handler_is_reported_until_it_is_handled(
     [condition] = device.status().conditions
     assert "no handler for proposal-decision. Add a handler" in str(condition)
     assert caplog.messages.count(str(condition)) == 1
+    plane.enrol(device._home.root, "sensor", adds_key=True)
+    assert device.status().conditions == [condition]
     plane.deliver("sensor", 1)
     device.receive({"proposal-decision": lambda _: None})
     assert device.status().conditions == []

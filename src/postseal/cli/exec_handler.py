@@ -139,7 +139,7 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
                 raise _not_started(error) from None
             if error.errno not in (errno.ENOENT, errno.ENOEXEC):  # ENOENT can mean the script's interpreter.
                 raise
-            advice = "A script needs LF line endings, and a first line such as `#!/bin/sh` with an installed program."
+            advice = "Check that both exist. A script needs LF line endings, and a first line such as `#!/bin/sh`."
             raise HandlerUnusable(f"{program[0]} or its interpreter cannot start", advice) from None
         _programs.add(child.pid)
     try:

@@ -19,6 +19,7 @@ from postseal.device.identity import (
     IS_ROTATING,
     KEY_PROBLEMS,
     Identity,
+    Kinds,
     Renewer,
     StoredSession,
     read_attempts,
@@ -44,6 +45,7 @@ from postseal.device.sending.events import IS_FILLER, EventWriter, readdress
 from postseal.device.sending.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.sending.sender import explain_blocked, read_stream, settle_duplicates
 from postseal.device.sending.sync import Syncer
+from postseal.device.storage.conditions import UNHANDLED
 from postseal.device.storage.database import create
 from postseal.device.storage.files import stamp, translate_disk_errors
 from postseal.device.storage.home import Home
@@ -265,6 +267,7 @@ def _finish(home: Home, store: Store, code: str, projects: Collection[str], *, i
     for condition in home.conditions.current():
         is_own_project = condition.subject.rpartition(" ")[2] in projects
         is_lasting = condition.subject in LASTING_SUBJECTS or (condition.code in LASTING_CODES and is_own_project)
+        is_lasting |= condition.subject.startswith(UNHANDLED)
         is_key_fault = condition.code in KEY_FAULTS  # The enrolment has just used a working key.
         if is_key_fault or not (is_same_device and is_lasting):
             home.conditions.clear(condition.subject)
@@ -336,7 +339,7 @@ def _is_enrolled(
         return True
     session = StoredSession(home, store, KeyStore(home), identity)
     try:
-        _ask_within(CHECK_WAIT_S if is_brief else None, session, lambda http: http.get("/v1/device/kinds"))
+        _ask_within(CHECK_WAIT_S if is_brief else None, session, lambda http: http.get("/v1/device/kinds").read(Kinds))
     except IdentityChanged:  # After a change by another process, `enrol` asks again.
         return False
     except (NotEnrolled, KeyUnusable) as error:  # The check needs the key only to replace a refused credential.

@@ -153,6 +153,9 @@ def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = 
     except NotEnrolled:
         if not os.path.exists(home.attempts):  # noqa: PTH110 - an I/O error must not end the status
             raise
+        if home.is_locked("initialising"):
+            advice = "Wait for it, or stop it and run it again."
+            raise NotEnrolled("there is no device here yet, because an enrolment is still running", advice) from None
         advice = (
             "Run `postseal device init` again. If it fails, follow its advice."
             " Do not copy this home: all copies would share its key."
