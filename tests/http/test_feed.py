@@ -401,6 +401,7 @@ def test_a_delayed_claim_does_not_take_over_a_new_subscription_of_the_same_name(
     old = {"reader": str(uuid4()), "createdAtMs": project.call().document["createdAtMs"]}
     assert project.call("/claim", **old).document["position"] == 0
     project.operate("projects/apollo/subscriptions/billing/delete")
+    assert "restart the reader at position 0" in project.call("/claim", **old).document["detail"]
     project.call()
     assert project.call("/claim", **old).reason == "reader_fenced"
     assert project.call("/ack", reader=old["reader"], position=2).reason == "reader_fenced"

@@ -254,8 +254,8 @@ async def claim(
     await connection.execute(CLAIM, structs.asdict(partition) | {"reader": reader})
     if (await connection.execute(FIND_WEBHOOK + NAMED, structs.asdict(partition))).rowcount:
         raise Refused(Reason.CONFLICT, "the subscription is pushed to a webhook: read another subscription")
-    found = await describe(connection, FeedKey(partition.tenant, partition.project), partition.subscription)
-    if created_at_ms not in (None, found.created_at_ms):
+    found = await _find(connection, FeedKey(partition.tenant, partition.project), partition.subscription)
+    if found and created_at_ms not in (None, found.created_at_ms):
         raise Refused(Reason.READER_FENCED, "the subscription was deleted and created again: restart the reader")
     position, _ = await read_cursor(connection, partition, reader)
     return PartitionClaim(reader, position)

@@ -89,7 +89,7 @@ class ClaimedPartition(Request):
 
     partition: PartitionName = "1/1"
     reader: Annotated[Uuid | None, doc("A new random token, which makes the claim safe to repeat.")] = None
-    created_at_ms: Annotated[Time | None, doc("The subscription's creation time, which the claim requires.")] = None
+    created_at_ms: Annotated[Time | None, doc("If given, the subscription must have this creation time.")] = None
 
 
 class FeedAck(Request):

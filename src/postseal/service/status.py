@@ -435,7 +435,7 @@ async def _probe_grants(connection: Connection) -> None:
     if (pending := await count_pending(connection)) > 0:  # A child process has restarted after an upgrade in place.
         raise Unavailable(SCHEMA_OLDER)
     differences = await compare_grants(connection) if pending == 0 else []
-    # No request uses the sweep's role, and its failures have their own alert.
+    # No API request uses the sweep's role, and its failures have their own alert.
     if any(MISSING_GRANT in each and not re.search(r": \w+_sweep ", each) for each in differences):
         advice = "`postseal verify` shows which, and `postseal migrate` restores privileges"
         raise Unavailable(f"a table or a privilege is missing in the database: {advice}")
