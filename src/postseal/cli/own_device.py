@@ -30,7 +30,7 @@ from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print
 from postseal.cli.parsing import Between, Parser
 from postseal.device import Command, Device, Event, OutboxFull, Sent, Status, system
 from postseal.device.client import load_lazy_modules
-from postseal.device.enrolment import enrol, may_be_repeat
+from postseal.device.enrolment import CodeRefused, enrol, may_be_repeat
 from postseal.device.identity import Identity, read_identity
 from postseal.device.keys import KeyStore
 from postseal.device.logs import name_projects
@@ -53,6 +53,7 @@ from postseal.errors import (
     RETRIES,
     DeviceError,
     EventInvalid,
+    HomeUnusable,
     NotEnrolled,
     Reason,
     Unreachable,
@@ -363,12 +364,14 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         with suppress(DeviceError):
             if enables_keyring and not _find_identity(home):  # The enrolment can also fail after its commit.
                 home.keyring.unlink()
-        # A repeat changes something only after the service has refused the credential. That refusal explains the error.
-        if refusal := home.conditions.logged.get("reporting"):
+        # A repeat tries to enrol only after the service has refused the credential, perhaps because of a proxy.
+        refusal = home.conditions.logged.get("reporting")
+        is_shown_later = is_repeat and isinstance(error, CodeRefused | Unreachable)  # The status then has the refusal.
+        if refusal and not is_shown_later:
             say(str(refusal))
-        if not (is_repeat and isinstance(error, DeviceError if refusal else Unreachable)):
+        if not (is_shown_later or (is_repeat and refusal and isinstance(error, HomeUnusable | OutboxFull))):
             raise
-        say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
+        say(str(error))  # The application must start, and store its events meanwhile.
     with suppress(DeviceError):  # The enrolment is complete. The status shows a keyring that fails now.
         if (new := _find_identity(home)) and old:
             # If a fleet code has given a new key, a restore had lost the device, so the service also lacks its events.
