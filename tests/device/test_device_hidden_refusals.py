@@ -304,7 +304,7 @@ def test_an_unusable_key_is_not_blamed_for_a_login_page(plane: Plane, device: De
         device.sync(retry_for_s=0)
 
 
-@pytest.mark.parametrize(("status", "rotations", "recoveries"), [(429, 1, 1), (502, 2, 2)])
+@pytest.mark.parametrize(("status", "rotations", "recoveries"), [(429, 1, 1), (502, 2, 2), (302, 4, 2)])
 def test_a_rate_limit_or_an_outage_is_not_multiplied_by_the_earlier_keys(
     plane: Plane, device: Device, status: int, rotations: int, recoveries: int
 ):
@@ -323,17 +323,20 @@ def test_a_rate_limit_or_an_outage_is_not_multiplied_by_the_earlier_keys(
     assert (len(signers), len(proven)) == (rotations, recoveries)
 
 
-@pytest.mark.parametrize(("status", "failures"), [(403, 1), (403, 2), (502, 1), (502, 3)])
+@pytest.mark.parametrize("faults", [[403], [403] * 2, [403] * 3, [302] * 2, [302] * 3, [403, 502, 502], [502] * 3])
 def test_a_gateways_brief_fault_does_not_make_a_rotation_retire_another_key(
-    plane: Plane, home: Path, device: Device, status: int, failures: int
+    plane: Plane, home: Path, device: Device, faults: list[int]
 ):
     """An enrolment leaves the earlier key active. The rotation used it to sign, and the replaced key stayed active."""
     plane.enrol(home, "sensor", adds_key=True)
-    replaced, statuses = read_identity(device._store).keyid, iter([status] * failures)
-    with gateway(plane, device, lambda _: next(statuses, None)), pytest.raises(Unreachable):
+    replaced, statuses = read_identity(device._store).keyid, iter(faults)
+    with (
+        gateway(plane, device, lambda request: next(statuses, None) if b"/device/keys" in request else None),
+        suppress(Unreachable),
+    ):
         device.rotate_key()
     set_url(device, plane.url)
-    device.rotate_key()
+    device._workers.renewer.renew_if_due(threading.Event())
     assert plane.query("SELECT state FROM keys WHERE tenant = %s AND keyid = %s", replaced) == [("retiring",)]
 
 

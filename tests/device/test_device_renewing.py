@@ -428,3 +428,23 @@ def test_the_status_shows_a_device_without_an_active_key_before_it_stops(
     plane.enrol(home, "sensor", adds_key=True)
     device.sync()
     assert device.status().conditions == []
+
+
+def test_a_refused_rotation_leaves_the_status_when_the_key_is_registered_again(device: Device):
+    """A restore has lost the current key, and the earlier key is unusable during the rotation."""
+    first, lost = device.status().identity.keyid, device._keys.generate().keyid
+    device._store.write("UPDATE device SET keyid = ?", lost)
+    with pytest.raises(NotEnrolled):
+        device.rotate_key()
+    assert [each.code for each in device.status().conditions] == ["key_refused"]
+    device._store.write("UPDATE device SET keyid_before = ?", first)
+    send(device, 1)
+    assert (device.sync().acknowledged, device.status().conditions) == (1, [])
+
+
+def test_a_revoked_key_has_one_line_in_the_status(plane: Plane, device: Device):
+    plane.revoke_key(device.status().identity.keyid)
+    for call in (device.rotate_key, lambda: device.receive(print)):
+        with pytest.raises(NotEnrolled):
+            call()
+    assert [each.code for each in device.status().conditions] == ["key_revoked"]

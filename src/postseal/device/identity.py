@@ -63,7 +63,7 @@ KEY_PROBLEMS: Final[dict[str, str]] = {
     Reason.KEY_RETIRED: "this device's key was retired",
 }
 REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}  # Codes that mean a refusal of the key or the credential.
-KEY_SUBJECT: Final = "key"  # The subject of the condition that only an enrolment or a rotation ends.
+REFUSED_ROTATION: Final = "key rotation"  # The subject of a condition that lasts until the device has an active key.
 TOO_MANY_KEYS: Final = "The device has too many keys. Wait until old ones retire, or ask an operator to revoke them."
 
 
@@ -497,7 +497,11 @@ class Renewer:
         lock = nullcontext(enter_result=True) if self._home.is_read_only() else self._home.lock("renewing", stop)
         with lock as is_locked, suppress(HomeUnusable):
             identity = read_identity(self._store)
-            return not is_locked or self._register_after_restore(self._keys.find(identity.keyid), identity)
+            if not is_locked:
+                return True
+            if self._register_after_restore(self._keys.find(identity.keyid), identity):
+                self._home.conditions.clear(REFUSED_ROTATION)
+                return True
         return False
 
     def _finish_rotation_after(self, refusal: str) -> None:
@@ -580,24 +584,31 @@ class Renewer:
                 raise NotEnrolled(problem, TOO_MANY_KEYS, code="too_many_keys")
             self._store.write("UPDATE device SET rotating = NULL")
             # The current key is not active, but may still work for some days. Until then, no other failure shows this.
-            self._home.conditions.report(KEY_SUBJECT, "key_refused", problem, NEW_CODE)
+            self._home.conditions.report(REFUSED_ROTATION, "key_refused", problem, NEW_CODE)
             raise NotEnrolled(problem, NEW_CODE, code="key_refused")
         update = """
             UPDATE device SET keyid = ?, rotating = NULL,
                 keyid_before = substr(keyid || ' ' || coalesce(keyid_before, ''), 1, ?)"""
         self._store.write(update, key.keyid, EARLIER_KEYS * (len(key.keyid) + 1))
-        self._home.conditions.clear(KEY_SUBJECT)
+        self._home.conditions.clear(REFUSED_ROTATION)
 
     def _register_despite_gateway(
         self, key: SigningKey, signer: SigningKey, identity: Identity, error: ForeignResponse
     ) -> bool:
-        """Return whether the service has `key` from an earlier request, or accepts it from an earlier key."""
+        """Return whether the service has `key` from an earlier request, or accepts it now."""
+
+        def register_with(earlier: SigningKey) -> bool:
+            if self._register(earlier, earlier, identity):
+                return False
+            # The gateway works now, so try `signer` once more. The service retires only the key that signs.
+            with suppress(ForeignResponse):
+                if not self._register(key, signer, identity):
+                    return True
+            return not self._register(key, earlier, identity)
+
         if self._is_active(key, identity):
             return True
-        # The service retires the key that signs. An earlier key must not sign if the current one would stay active.
-        if error.status > HTTPStatus.CONFLICT or self._is_active(signer, identity):
-            return False
-        return self._register_after_restore(key, identity)
+        return error.status <= HTTPStatus.CONFLICT and self._keys.try_each(register_with, identity.earlier_keyids)
 
     def _register(self, key: SigningKey, signer: SigningKey, identity: Identity) -> str:
         """Return the reason for a permanent refusal, or an empty string on success. Raises Unreachable."""

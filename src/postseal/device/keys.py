@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from postseal.device.logs import log
 from postseal.device.network.http import NEW_CODE
-from postseal.device.network.responses import ForeignResponse, RateLimited, is_outage
+from postseal.device.network.responses import ForeignResponse, HiddenRefusal, RateLimited
 from postseal.device.storage.files import DESCRIPTOR_ADVICE, DISK_ADVICE, OWNER_ADVICE, file_error, reraise_interrupt
 from postseal.device.storage.home import Home
 from postseal.device.system import call_within, register_at_fork, start_timer, thread_state
@@ -207,10 +207,10 @@ class KeyStore:
         return failures
 
     def try_each(self, attempt: Callable[[SigningKey], bool], keyids: Iterable[str]) -> bool:
-        """Return whether `attempt` succeeds for one of the keys. Otherwise raise the first ForeignResponse, if any.
+        """Return whether `attempt` succeeds for one of the keys. Raises ForeignResponse if one may hide a refusal.
 
-        A gateway can give a key's refusal any status. Status 429 ends the attempts. After a 5xx, only the second key is
-        still tried, so that an outage causes few requests.
+        A gateway can give a refusal any status, but an outage must cause few requests. So all keys are tried after a
+        HiddenRefusal, no further key after status 429, and at most two keys after any other status.
         """
         hidden: list[ForeignResponse] = []
         for keyid in keyids:
@@ -220,7 +220,7 @@ class KeyStore:
                         return True
             except ForeignResponse as error:
                 hidden.append(error)
-                if isinstance(error, RateLimited) or (is_outage(error.status) and len(hidden) > 1):
+                if isinstance(error, RateLimited) or (len(hidden) > 1 and not isinstance(error, HiddenRefusal)):
                     raise
         if hidden:
             raise hidden[0]

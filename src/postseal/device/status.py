@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from postseal.device import system
-from postseal.device.identity import REFUSALS, Identity, read_identity
+from postseal.device.identity import REFUSALS, REFUSED_ROTATION, Identity, read_identity
 from postseal.device.keys import KEY_FAULTS, KeyStore
 from postseal.device.logs import name_projects
 from postseal.device.network.http import LONG_BODY_S, NEW_CODE
@@ -248,7 +248,8 @@ def _status(
     refused = {each.subject for each in conditions if each.code in REFUSALS}
     if refused - {"reporting"} or (sending and not refused):  # An outage or a refusal needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
-    stopped = UPKEEP_SUBJECTS if refused else ()  # A refusal stops the upkeep, which then cannot clear an outage.
+    # A refusal stops the upkeep, which then cannot clear an outage. It also explains a refused rotation.
+    stopped = (*UPKEEP_SUBJECTS, REFUSED_ROTATION) if refused else ()
     conditions = [each for each in conditions if each.subject not in stopped or each.code in REFUSALS]
     if refusal := next((each for each in conditions if each.subject == "recovery" or each.code in REFUSALS), None):
         advise = partial(msgspec.structs.replace, advice=refusal.advice)  # The service would refuse `init --recover`.
