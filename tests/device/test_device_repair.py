@@ -85,6 +85,20 @@ def test_a_damaged_database_is_repaired(
     assert device.status().conditions == []
 
 
+def test_a_repair_counts_the_lost_events_of_a_restored_home(home: Path, opened: Opened):
+    """Regression: the service's cursor was beyond their sequences, so they counted as delivered."""
+    file = home / "device.db"
+    with Device(home) as device:
+        send(device, *range(1, 41))
+        device._store.write("UPDATE streams SET next = next, contiguous = 38, highest = 38")
+    scribble(file, events_page(file))
+    rebuild(file)
+    status = opened(home).status()
+    saved = status.streams[0].pending
+    assert saved < 40
+    assert f": {saved} waiting events were saved, up to {40 - saved} may be lost" in str(status.conditions)
+
+
 @pytest.mark.parametrize("snapshot", ["current", "stale", "missing"])
 def test_a_repair_counts_the_rejected_events_that_it_loses(home: Path, opened: Opened, snapshot: str):
     """Regression: fillers had taken their sequences, so the repair reported that nothing was lost."""

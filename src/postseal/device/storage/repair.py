@@ -703,6 +703,11 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool, is_in_doubt:
             database.execute("UPDATE events SET keyid = (SELECT keyid FROM device) WHERE keyid = ?", [keyid])
     database.execute("""
         INSERT OR IGNORE INTO streams (project) SELECT project FROM events UNION SELECT project FROM omitted""")
+    # After a restore of the home, pending events can be at or below the service's cursor. Only the counter shows them.
+    [lost_below_cursor] = database.execute("""
+        SELECT total(max(0, pending - max(0, next - 1 - contiguous) - (
+            SELECT count(*) FROM events e WHERE e.project = s.project AND state = 'pending' AND sequence <= contiguous
+        ))) FROM streams s""").fetchone()
     database.execute("""
         UPDATE streams SET
             next = max(next,
@@ -723,7 +728,8 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool, is_in_doubt:
     # If the WAL lacks changes, a dropped event may have come back, and would hide the loss of a rejected one.
     lost_rejected = max(0, rejected_before if is_in_doubt else rejected_before - rejected)
     [producer] = database.execute("SELECT tenant || '/' || device FROM device").fetchone()
-    return _Report(saved, int(lost_pending + lost_rejected) if has_snapshot else None, producer=producer)
+    lost = int(lost_pending + lost_below_cursor + lost_rejected)
+    return _Report(saved, lost if has_snapshot else None, producer=producer)
 
 
 def _read_first_id(page: bytes) -> int:
