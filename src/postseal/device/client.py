@@ -457,9 +457,8 @@ class Device:
     def _report_interruption(self) -> None:
         """Report an aborted sync. A short job may end before any request times out, and would leave no condition."""
         with suppress(DeviceError):
-            pending = sum(stream.pending for stream in self.outbox.streams())
-            if pending and not self._home.conditions.get("sending"):
-                text = f"sending: a sync was stopped before it had a result (pending events: {pending})"
+            if any(stream.pending for stream in self.outbox.streams()) and not self._home.conditions.get("sending"):
+                text = "sending: a sync was stopped before it had a result, and events are still pending"
                 advice = INTERRUPTED_ADVICE
                 if is_waiting_for_keyring(threading.get_ident()):
                     advice = f"The process waited for the system's keyring. {KEYRING_ADVICE}"

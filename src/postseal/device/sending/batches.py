@@ -338,7 +338,8 @@ class Batcher:
             problem = f"{error.problem}, and the event has {len(event.envelope):,} bytes"
             advice = (
                 f"{error.advice} Meanwhile, readers get none of the project's later events."
-                " If later events get through, a device with a writable outbox rejects this event after about an hour."
+                " If later events get through, a device with a writable outbox rejects this event after about an hour,"
+                " or sooner with a large backlog."
             )
             self.failure = error = TooLarge(problem, advice=advice, code=error.code)
         else:

@@ -197,7 +197,8 @@ class Outbox:
             if row is None:
                 raise DeviceError(f"there is no rejected event {number}", "See `postseal device outbox list`.")
             if writer.is_damaged(number):
-                raise DeviceError(f"event {number} was damaged on the disk", "Drop it, and send its data again.")
+                advice = "Drop it. It may have arrived before the damage, so resend its data only if readers lack it."
+                raise DeviceError(f"event {number} was damaged on the disk", advice)
             if writer.row("SELECT 1 FROM streams WHERE project = ? AND NOT open", row[0]):
                 advice = "Enrol with a code that includes the project, or drop the event."
                 raise DeviceError(f"event {number} belongs to project {row[0]}, which this device has left", advice)
