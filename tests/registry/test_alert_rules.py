@@ -438,6 +438,25 @@ async def test_an_old_failure_does_not_hide_that_no_worker_runs(watched: Watched
     assert await watched.firing() == {"destination_failing destination/orders"}
 
 
+@pytest.mark.parametrize(
+    ("success_min", "refusal_min", "expected"),
+    [(9, 1, None), (12, 12, None), (18, 9, "destination_failing"), (30, 21, "no_progress")],
+)
+async def test_a_receiver_that_refuses_everything_with_503_is_not_blamed_on_the_worker(
+    watched: Watched, access: Access, success_min: int, refusal_min: int, expected: str | None
+):
+    """A 503 soon after a success counts as a rate limit, and the backoff delays the next attempt for ten minutes."""
+    watched.watch("no_progress", "destination_failing")
+    orders = new_destination(access)
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request()], "test")
+    orders.queued(1, "due_at = now() - interval '20 minutes'")
+    refused = f"""
+        UPDATE destination_health SET last_code = 'status_5xx', last_success_at = now() - interval '{success_min} min',
+            last_failure_at = clock_timestamp() - interval '{refusal_min} min' + interval '1 ms'"""  # noqa: S608
+    await watched.evaluate(refused, WAIT)
+    assert await watched.firing() == ({f"{expected} destination/orders"} if expected else set())
+
+
 async def test_an_outage_does_not_resolve_the_alert_of_a_stalled_command(watched: Watched):
     watched.watch("no_progress")
     watched.add_devices(["kiosk"])

@@ -73,8 +73,13 @@ FAILING: LiteralString = """(
 )"""
 # The extra minute covers the time between two pauses, in which the worker tries the receiver again.
 PAUSED: LiteralString = "(h.last_code IS NOT NULL AND h.paused_until > clock_timestamp() - interval '1 minute')"
-# No attempt sets `failing_since` during a pause.
-_DOWN: LiteralString = f"(h.failing_since IS NOT NULL OR ({PAUSED} AND {NO_RECENT_SUCCESS}))"
+# The margin of a second excludes a failure that was recorded together with a success.
+_HAS_JUST_FAILED: LiteralString = """(
+    h.last_failure_at > h.last_success_at + interval '1 second' AND h.last_failure_at > now() - interval '15 minutes'
+)"""
+# A refusal soon after a success may be a rate limit, and sets no `failing_since`. The next attempt would set it, but
+# waits for a pause or a backoff.
+_DOWN: LiteralString = f"(h.failing_since IS NOT NULL OR (({PAUSED} OR {_HAS_JUST_FAILED}) AND {NO_RECENT_SUCCESS}))"
 # Whether a delivery has recently reached its own expiry after a failure. A 503 among successes may be a rate limit.
 # Settlements have no index by time, so this samples the newest ones, and those before the oldest pending delivery.
 _LOSES_DELIVERIES: LiteralString = """EXISTS (

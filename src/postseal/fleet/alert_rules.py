@@ -184,6 +184,7 @@ SELECT d.project, 'destination/' || d.destination,
   AND (h.failing_since IS NULL
        OR ({_HAS_OLD_FAILURE} AND (SELECT due_at < now() - interval '15 minutes' {_FIRST_QUEUED})))
   AND h.last_success_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
+  AND h.last_failure_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
   AND h.paused_until >= now() - interval '15 minutes' IS NOT TRUE
   AND EXISTS (
       SELECT FROM queue q
