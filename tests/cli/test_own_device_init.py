@@ -69,12 +69,16 @@ def test_an_init_judges_the_home_as_an_overlapping_init_leaves_it(
     assert not (machine.home / "keyring").exists()
 
 
-def test_a_boot_script_does_not_wait_for_another_init(machine: Machine, service: Service, operator: Cli, tenant: str):
+def test_only_a_boot_script_does_not_wait_for_another_init(
+    machine: Machine, service: Service, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
+):
     """The other run may be waiting for a confirmation."""
     boot = ("init", tenant, "d1", "--url", service.url, "--code", invitation_code(operator, tenant, "d1"))
     assert machine(*boot).text.startswith("d1 of ")
+    monkeypatch.setattr("postseal.device.storage.home.LOCK_TIMEOUT_S", 0.0)
     with Home(machine.home).lock("initialising"):
         assert machine(*boot).text.startswith("d1 of ")
+        assert "still initialising" in machine("init", "--code", "another").why
 
 
 def test_a_terminal_is_asked_before_the_home_becomes_another_device(

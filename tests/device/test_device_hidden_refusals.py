@@ -323,6 +323,14 @@ def test_a_rate_limit_or_an_outage_is_not_multiplied_by_the_earlier_keys(
     assert (len(signers), len(proven)) == (rotations, recoveries)
 
 
+def test_a_rate_limit_does_not_start_a_recovery(plane: Plane, device: Device):
+    device._store.write("UPDATE device SET credential_expires_ms = 1")
+    requests = list[bytes]()
+    with gateway(plane, device, lambda request: requests.append(request) or 429), pytest.raises(Unreachable):
+        device.rotate_key()
+    assert {request.split()[1].partition(b"?")[0] for request in requests} == {b"/v1/device/keys"}
+
+
 @pytest.mark.parametrize("faults", [[403], [403] * 2, [403] * 3, [302] * 2, [302] * 3, [403, 502, 502], [502] * 3])
 def test_a_gateways_brief_fault_does_not_make_a_rotation_retire_another_key(
     plane: Plane, home: Path, device: Device, faults: list[int]

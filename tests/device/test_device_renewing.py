@@ -430,7 +430,10 @@ def test_the_status_shows_a_device_without_an_active_key_before_it_stops(
     assert device.status().conditions == []
 
 
-def test_a_refused_rotation_leaves_the_status_when_the_key_is_registered_again(device: Device):
+@pytest.mark.parametrize("remedy", [Device.sync, Device.rotate_key])
+def test_a_refused_rotation_leaves_the_status_when_a_key_is_registered(
+    device: Device, remedy: Callable[[Device], object]
+):
     """A restore has lost the current key, and the earlier key is unusable during the rotation."""
     first, lost = device.status().identity.keyid, device._keys.generate().keyid
     device._store.write("UPDATE device SET keyid = ?", lost)
@@ -439,7 +442,8 @@ def test_a_refused_rotation_leaves_the_status_when_the_key_is_registered_again(d
     assert [each.code for each in device.status().conditions] == ["key_refused"]
     device._store.write("UPDATE device SET keyid_before = ?", first)
     send(device, 1)
-    assert (device.sync().acknowledged, device.status().conditions) == (1, [])
+    remedy(device)
+    assert device.status().conditions == []
 
 
 def test_a_revoked_key_has_one_line_in_the_status(plane: Plane, device: Device):

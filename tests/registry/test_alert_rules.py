@@ -455,6 +455,7 @@ async def test_a_receiver_that_refuses_everything_with_503_is_not_blamed_on_the_
             last_failure_at = clock_timestamp() - interval '{refusal_min} min' + interval '1 ms'"""  # noqa: S608
     await watched.evaluate(refused, WAIT)
     assert await watched.firing() == ({f"{expected} destination/orders"} if expected else set())
+    assert await list_failing(watched) == ({"orders"} if expected == "destination_failing" else set())
 
 
 async def test_an_outage_does_not_resolve_the_alert_of_a_stalled_command(watched: Watched):

@@ -8,6 +8,7 @@ import pytest
 from effects import counts, execute, scalar, trail
 
 from fleet import as_owner, issue, local_operator
+from fleet import enrol as enrol_directly
 from postseal.database.access import Access
 from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.errors import AdminError, Reason, Refused
@@ -249,6 +250,21 @@ async def test_a_device_keeps_only_its_newest_expired_credentials(
         await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
     execute(access, "UPDATE credentials SET expires_at = now() WHERE expires_at > now()")
     await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
+
+
+@pytest.mark.parametrize("condition", ["device = 'd2'", "tenant = 'globex'", "revoked_at IS NOT NULL"])
+async def test_a_recovery_repeats_only_an_unrevoked_credential_of_its_own_device(
+    applicant: Applicant, access: Access, condition: str
+) -> None:
+    await applicant.send(await invited(applicant))
+    execute(access, "UPDATE credentials SET revoked_at = now()")
+    enrol_directly(access, "d2")
+    enrol_directly(access, "d1", tenant="globex")
+    with as_owner(access) as owner:
+        [[taken]] = owner.execute(f"SELECT credential_id FROM credentials WHERE {condition}".encode())  # noqa: S608
+    new = {"new_id": taken, "secret_hash": bytes(32), "lifetime_s": LIFETIME_S}
+    with pytest.raises(Refused):
+        await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
 
 
 async def recover_after_expiry(applicant: Applicant) -> Caller | None:
