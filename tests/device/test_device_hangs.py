@@ -547,7 +547,7 @@ Device(home).receive(lambda _: wait() if {step!r} == "handler" else age())"""
         try:
             assert other.stdout.readline()
             pass_time(home, monkeypatch, running_s=400, wall_s=86_400)
-            assert problems(device) == {}
+            assert problems(device) == ({"latency": "responses_slow"} if step == "download" else {})
         finally:
             other.kill()
 
