@@ -139,7 +139,9 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
                 raise _not_started(error) from None
             if error.errno not in (errno.ENOENT, errno.ENOEXEC):  # ENOENT can mean the script's interpreter.
                 raise
-            advice = "Check that both exist. A script needs LF line endings, and a first line such as `#!/bin/sh`."
+            advice = (
+                "Check that both files exist. A script needs LF line endings, and a first line such as `#!/bin/sh`."
+            )
             raise HandlerUnusable(f"{program[0]} or its interpreter cannot start", advice) from None
         _programs.add(child.pid)
     try:

@@ -107,7 +107,7 @@ CONNECT_ADVICE: Final = {
         "Check that `database_url` includes the primary. If this server should be the primary, promote it"
     ),
     "default_transaction_read_only is on": (
-        "Turn that setting off, and check the server's free disk space. Behind PgBouncer, then run its `RECONNECT`"
+        "Turn that setting off, and check the server's free disk space. If you use PgBouncer, also run `RECONNECT`"
     ),
     "certificate verify failed": (
         "Check this machine's clock, that the server's certificate has not expired, and that `sslrootcert` has its CA"

@@ -41,8 +41,8 @@ SLOW_COMMIT_ADVICE = (
     "If you interrupt the command, the commit may still take effect."
 )
 END_IT = (
-    "End a session with pg_terminate_backend. Let the transaction manager end a prepared transaction, "
-    "or use ROLLBACK PREPARED if it has none. Then try again."
+    "End a session with pg_terminate_backend. Let the transaction manager end a prepared transaction. "
+    "Without a transaction manager, use ROLLBACK PREPARED. Then try again."
 )
 """The advice for an open transaction that blocks a command."""
 CANCEL_GRACE_S = 0.5

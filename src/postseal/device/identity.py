@@ -363,7 +363,7 @@ class StoredSession(Session):
                 continue
             is_refused = response.problem is not None and not response.problem.retryable
             if response.reason == Reason.CONFLICT or (not is_refused and response.read(_RenewedCredential).expired):
-                _discard_credential(self._store, token)  # Its response was lost, and it has expired or was revoked.
+                _discard_credential(self._store, token)  # The service has this credential, but it is no longer valid.
                 continue
             if is_refused or not is_confirmed:
                 break
@@ -571,7 +571,7 @@ class Renewer:
         self._keys.give_to_owner(key.keyid)  # The key of an interrupted rotation may have been restored by root.
         try:
             reason = self._register(key, signer, identity)
-        except ForeignResponse as error:  # Any status may hide a refusal of the signer.
+        except ForeignResponse as error:  # The rotation stays recorded, because the service may have accepted the key.
             if isinstance(error, RateLimited) or not self._register_despite_gateway(key, signer, identity, error):
                 raise
             reason = ""
@@ -583,7 +583,7 @@ class Renewer:
             if reason == Reason.CONFLICT:  # The rotation stays recorded, because a replay of the request may succeed.
                 raise NotEnrolled(problem, TOO_MANY_KEYS, code="too_many_keys")
             self._store.write("UPDATE device SET rotating = NULL")
-            # The current key is not active, but may still work for some days. Until then, no other failure shows this.
+            # The current key is not active, but may still work for some days. Meanwhile, only this condition warns.
             self._home.conditions.report(REFUSED_ROTATION, "key_refused", problem, NEW_CODE)
             raise NotEnrolled(problem, NEW_CODE, code="key_refused")
         update = """
@@ -595,7 +595,10 @@ class Renewer:
     def _register_despite_gateway(
         self, key: SigningKey, signer: SigningKey, identity: Identity, error: ForeignResponse
     ) -> bool:
-        """Return whether the service has `key` from an earlier request, or accepts it now."""
+        """Return whether the service has `key` from an earlier request, or accepts it now.
+
+        `error` may hide a refusal of `signer`. Earlier keys are not tried after a status that suggests an outage.
+        """
 
         def register_with(earlier: SigningKey) -> bool:
             if self._register(earlier, earlier, identity):

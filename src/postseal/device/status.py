@@ -154,7 +154,7 @@ def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = 
         if not os.path.exists(home.attempts):  # noqa: PTH110 - an I/O error must not end the status
             raise
         if home.is_locked("initialising"):
-            advice = "Wait for it, or stop it and run it again."
+            advice = "Wait for `postseal device init` to finish, or stop that command and repeat it."
             raise NotEnrolled("there is no device here yet, because an enrolment is still running", advice) from None
         advice = (
             "Run `postseal device init` again. If it fails, follow its advice."

@@ -370,7 +370,8 @@ class HttpClient:
             try:
                 response = self._transmit(method, url, path, body, headers, wait_s)
             except ForeignResponse as error:
-                may_hide_401 = not isinstance(error, responses.RateLimited)  # A gateway can give it any other status.
+                # A gateway can replace a 401 with any status. After a 429, a check would only add to the load.
+                may_hide_401 = not isinstance(error, responses.RateLimited)
                 if may_hide_401 and attempt == 0 and self._replace_credential(credential, error.status):
                     continue
                 raise

@@ -83,7 +83,7 @@ def _may_be_size_limit(folder: Path) -> bool:
 def _describe_recovery(subject: str) -> str:
     if subject.startswith("command "):  # It may also have expired, or been cancelled.
         return f"{subject} no longer waits for a retry"
-    if subject.startswith(UNHANDLED):  # They may also have stopped coming.
+    if subject.startswith(UNHANDLED):  # Such commands may also have stopped arriving.
         return f"{subject} are no longer rejected"
     is_plural = subject.startswith("commands ") or subject.endswith(("results", " keys"))
     return f"{subject} {'work' if is_plural else 'works'} again"
